@@ -13,6 +13,7 @@ import collections
 import contextlib
 import functools
 import glob
+import gzip
 import hashlib
 import json
 import mmap
@@ -162,7 +163,7 @@ def passed(peer: Peer) -> list[dict[str, Any]]:
     return json.loads(file.read_text())["passed"] if file.exists() else []
 
 
-def write_topics(are_related: bool) -> str:
+def write_topics(are_related: bool, are_sorted: bool) -> str:
     """Writes 38 files for each topic, and returns the name of a held-out text. Unless neighbours are related, a block has
     many independent documents of its topic, as a real block of web pages has. Otherwise it lies within one source file."""
 
@@ -179,16 +180,25 @@ def write_topics(are_related: bool) -> str:
             own = documents[number * count :][:count]
             held_out += own[: count // 14]
             write(f"topics/train-{topic}{number:02}.jsonl", own[count // 14 :])
+    if not are_sorted:
+        files = sorted(Path("topics").iterdir())
+        lines = [line for file in files for line in file.read_text().splitlines(keepends=True)]
+        random.Random(0).shuffle(lines)
+        for number, file in enumerate(files):
+            file.write_text("".join(lines[number :: len(files)]))
     Path("held-out.txt").write_text("\n".join(held_out))
     return "held-out.txt"
 
 
 def topics(args: argparse.Namespace) -> Results:
     Path("run.toml").write_text(TOPICS_RUN)
-    held_out = write_topics(args.related)
-    Hub.files = {file.name: file for file in Path("topics").iterdir()}
+    held_out = write_topics(args.related, not args.unsorted)
+    Path("packed").mkdir()
+    for file in Path("topics").iterdir():
+        Path("packed", f"{file.name}.gz").write_bytes(gzip.compress(file.read_bytes()))
     for order in args.orders:
-        folder = "topics" if order == "shuffled" else with_small_blocks(first_portion("1G" if order == "streamed" else "400K"))
+        Hub.files = {file.name: file for file in Path("packed" if order == "packed" else "topics").iterdir()}
+        folder = "topics" if order == "shuffled" else with_small_blocks(first_portion("400K" if order == "portions" else "1G"))
         for seed in args.seeds:
             peers = swarm(args.members, f"text={folder}", f"training.init_seed={seed}", f"membership.round_batches={30 * args.members}")
             murmur("wait", "--dir", peers[0].name, "--until", "ended", "--timeout", "900")
@@ -249,13 +259,14 @@ def ticket(args: argparse.Namespace) -> Results:
 
 
 def main() -> None:
-    parts, orders = {part.__name__: part for part in (topics, faults, ticket)}, ["shuffled", "streamed", "portions"]
+    parts, orders = {part.__name__: part for part in (topics, faults, ticket)}, ["shuffled", "streamed", "portions", "packed"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("part", choices=parts)
     parser.add_argument("--members", type=int, default=1, help="for topics")
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3], help="for topics")
     parser.add_argument("--orders", choices=orders, nargs="+", default=orders, help="for topics")
     parser.add_argument("--related", action="store_true", help="for topics: keep the order within each topic")
+    parser.add_argument("--unsorted", action="store_true", help="for topics: give each file all topics, as a web crawl has")
     parser.add_argument("--first", default="1G", help="for faults: the bytes of the first portion")
     parser.add_argument("--model", default="1b", help="for ticket")
     parser.add_argument("--keep", help="an empty folder that keeps the peers' files")
