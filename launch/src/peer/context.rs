@@ -261,6 +261,15 @@ impl RunContext {
         Ok(frozen.clone())
     }
 
+    /// Hashes the frozen model again, because its files can change without a new time stamp.
+    pub(crate) fn verify_frozen(&self) -> Result<()> {
+        let is_open = self.frozen.lock().unwrap_or_else(PoisonError::into_inner).is_some();
+        if is_open && let Some(start) = &self.start_model {
+            start.open(&self.dir)?;
+        }
+        Ok(())
+    }
+
     /// Applies the contributions or sums that a record names. A record is what the members agreed on in a round. All peers get
     /// the same bits.
     ///

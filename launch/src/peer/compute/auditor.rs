@@ -14,7 +14,7 @@ use bytes::Bytes;
 use coordinatorless::chain::audits::AuditTask;
 use coordinatorless::chain::charter::Charter;
 use coordinatorless::node::{AccumulatorOpening, ModelSource, NodeStatus, TrainerEvent};
-use coordinatorless::types::Hash;
+use coordinatorless::types::{Finding, Hash, Trace, Verdict};
 use gradient_verify::noise::NoiseMemory;
 use observer::events::Stage;
 use observer::output::describe;
@@ -334,27 +334,31 @@ impl Setup {
                 let spent = began.elapsed().saturating_sub(waited.get()).as_secs_f64();
                 let needed = clock.borrow_mut().needed(spent, step, steps);
                 has_stopped.set(allowed().is_some_and(|allowed| !allowed.has_time(spent, needed)));
-                if step == PACED_STEP && is_long {
+                // One slow step, as with text that is still being fetched, must not end a paid audit.
+                if is_long && u64::from(step) == (steps / 8).max(PACED_STEP.into()) {
                     is_futile.get_or_init(|| allowed().is_some_and(|allowed| allowed.is_futile(spent, needed)));
                 }
                 !has_stopped.get() && is_futile.get() != Some(&true)
             },
         };
         match model.run(|replicas| audit(&self.context, replicas.lend(), source, rebuilt.take(), evidence, noise)) {
-            Ok(Some((verdict, trace))) => drop(self.done.blocking_send(TrainerEvent::Audited { verdict, trace })),
-            Ok(None) => self.give_up(order),
+            Ok(found) => self.report(order, found)?,
             Err(_) if is_futile.get() == Some(&true) && !has_stopped.get() => {
                 let round = order.work.round;
                 tracing::info!(
                     "the audit of {member} in round {round} checks only the first step: a replay would end too late on this computer"
                 );
                 let evidence = Evidence {
-                    goes_on: &|_| true,
+                    goes_on: &|_| !is_over(),
                     ..evidence
                 };
-                match model.run(|replicas| glance(&self.context, replicas.lend(), source, evidence))? {
-                    Some(verdict) => drop(self.done.blocking_send(TrainerEvent::Audited { verdict, trace: None })),
-                    None => self.give_up(order),
+                if model.run(|replicas| glance(&self.context, replicas.lend(), source, evidence))? {
+                    // A guess needs no probe, so one replay can still convict.
+                    let found =
+                        model.run(|replicas| audit(&self.context, replicas.lend(), source, None, evidence, noise))?;
+                    self.report(order, found)?;
+                } else {
+                    self.give_up(order);
                 }
             }
             Err(_) if has_stopped.get() => {
@@ -372,6 +376,18 @@ impl Setup {
             }
             Err(error) => return Err(error),
         }
+        Ok(())
+    }
+
+    fn report(&self, order: &AuditTask, found: Option<(Verdict, Option<Trace>)>) -> Result<()> {
+        let Some((verdict, trace)) = found else {
+            self.give_up(order);
+            return Ok(());
+        };
+        if verdict.finding == Finding::Mismatch {
+            self.context.verify_frozen()?;
+        }
+        drop(self.done.blocking_send(TrainerEvent::Audited { verdict, trace }));
         Ok(())
     }
 

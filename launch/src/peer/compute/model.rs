@@ -441,7 +441,12 @@ impl AgreedModel {
         let request = save_request(&self.setup.dir);
         let is_wanted = self.at.is_some() && request.exists();
         let is_due = self.is_small() && self.saved_at.elapsed() >= self.save_took.saturating_mul(SAVE_SHARE);
-        if is_wanted || self.saved.is_none() || (is_due && self.flushed_at.elapsed() >= FLUSH_INTERVAL) {
+        let is_abandoned = self
+            .at
+            .zip(self.saved)
+            .is_some_and(|(at, saved)| at.branch != saved.branch || at.round < saved.round);
+        let needs_flush = is_abandoned || self.flushed_at.elapsed() >= FLUSH_INTERVAL;
+        if is_wanted || self.saved.is_none() || (is_due && needs_flush) {
             self.save()?;
         } else if is_due {
             self.cache()?;

@@ -91,21 +91,15 @@ pub fn audit(
     Ok(found.verdict(order).map(|verdict| (verdict, Some(found.replay.trace))))
 }
 
-/// Replays only the first step of a round. Returns an accusation if the member has guessed its gradient.
+/// Replays only the first step of a round. Returns whether its gradient seems to be a guess.
 ///
 /// # Errors
 /// See [`audit`].
-pub fn glance(
-    context: &RunContext,
-    model: &mut Model,
-    source: &ModelSource,
-    evidence: Evidence<'_>,
-) -> Result<Option<Verdict>> {
+pub fn glance(context: &RunContext, model: &mut Model, source: &ModelSource, evidence: Evidence<'_>) -> Result<bool> {
     let memory = &mut NoiseMemory::default();
-    let is_guess = with_audit(context, model, source, None, evidence, memory, |mut round, examiner| {
+    with_audit(context, model, source, None, evidence, memory, |mut round, examiner| {
         Ok(is_first_step_a_guess(&mut round, examiner.sketched_steps)?)
-    })?;
-    Ok(is_guess.then(|| guessed(evidence.order)))
+    })
 }
 
 fn guessed(order: &AuditTask) -> Verdict {
