@@ -194,6 +194,10 @@ impl Index {
         let held_by_position = manifest.held_out_sequences * u64::from(manifest.is_legacy_stream());
         formats.len() == self.files.len()
             && (0..formats.len()).all(|file| size_of(file).is_some())
+            && formats
+                .iter()
+                .zip(&self.files)
+                .all(|(format, file)| format.suits(&file.name))
             && formats.iter().any(Format::is_packed) == manifest.is_packed_stream()
             && manifest.held_out_sequences <= manifest.block_sequences
             && held_out == held_by_position * (manifest.seq_len as u64 + 1)

@@ -52,6 +52,11 @@ impl Format {
         matches!(self, Self::PackedLines(_))
     }
 
+    /// Whether a file with this name can have this format. Voters sample compressed files less, so no other may pass for one.
+    pub fn suits(&self, name: &str) -> bool {
+        !self.is_packed() || is_compressed(Path::new(name))
+    }
+
     /// Returns the documents in the bytes of a span.
     pub fn items(&self, name: &Path, bytes: Vec<u8>, how: &Reading) -> Items {
         match self {

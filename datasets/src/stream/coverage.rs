@@ -77,7 +77,14 @@ impl Sample<'_> {
                 .map(|file| file.train_tokens)
                 .fold(0, u64::saturating_add);
             let end = after.get(1).map_or(all, |next| next.position);
-            return Ok(end.checked_sub(span.position) == Some(self.tokens(span.start..span.end)?));
+            return Ok(end > span.position && end - span.position == self.tokens(span.start..span.end)?);
+        }
+        // A false span could end inside a page's header, so that the gap after it looks damaged.
+        if let Some(last) = before.last().filter(is_own)
+            && last.end > text.start
+            && !self.covers(last.start, text)?
+        {
+            return Ok(false);
         }
         let start = before.last().filter(is_own).map_or(0, |span| span.end).max(text.start);
         self.is_empty(start..next.map_or(u64::MAX, |span| span.start).min(text.end))

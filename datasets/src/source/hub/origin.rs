@@ -71,8 +71,12 @@ impl Origin {
 
     /// Returns whether the Hub gives a file to everybody.
     pub fn is_public(&self, file: &Listed) -> bool {
-        let ask = |at: Repository| ask(&self.ranges.http(0).ok()?, &at, &at.path).ok();
-        !is_offline() && self.ranges.pause().is_zero() && at_commit(&file.name).and_then(ask).is_some()
+        // A mirror may redirect every request, so only delivered bytes count.
+        let delivers = |url: String| self.ranges.get(&url, 0..1).is_ok();
+        !is_offline()
+            && self.ranges.pause().is_zero()
+            && at_commit(&file.name).is_some()
+            && self.url(file).is_ok_and(delivers)
     }
 
     /// Begins to download a range of a file, at first only up to `likely_end`. The caller must check what the bytes give.
