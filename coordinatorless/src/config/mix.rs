@@ -226,7 +226,9 @@ impl Mix {
             let portion = stored.get(&number.to_string());
             let portion = portion.ok_or_else(|| format!("the set {name} lacks portion {number}"))?;
             let data = DataSet::new(portion.manifest, portion.sequences);
-            self.check_new_text(name, data)?;
+            if !self.portions(name).is_some_and(|portions| portions.has_had(data)) {
+                self.check_new_text(name, data)?;
+            }
             let arrival = portion.from.map_or(u64::MAX, |from| self.given_by(name, from));
             if let Some(portions) = self.sets.get_mut(name) {
                 portions.append(data, arrival);

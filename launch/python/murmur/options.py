@@ -151,6 +151,7 @@ class Vote(Common, total=False):
 
 class Propose(Vote, total=False):
     add_text: Settings | None
+    keep_portions: str | None
     earliest: Integer | None
     from_batch: Integer | None
     mix: Settings | None

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::amendments::Amendment;
 use coordinatorless::chain::charter::{Charter, Passed, Restore};
+use coordinatorless::chain::sets::is_portion;
 use coordinatorless::config::RunConfig;
 use coordinatorless::config::steering::keys;
 use coordinatorless::node::{Command, NodeStatus};
@@ -51,9 +52,10 @@ pub fn restored_by(amendment: &Amendment, chain: &ChainState, first: &RunConfig)
 }
 
 /// Counts the repairs in a row that have not worked, if `good` is the round of the last good model. Any other amendment
-/// begins the count again.
+/// but a portion begins the count again.
 fn failures(passed: &[Passed], good: Round) -> usize {
-    let last = passed.last().filter(|last| good.0 < last.round.0.saturating_add(HOLDS));
+    let last = passed.iter().rfind(|one| !is_portion(&one.set));
+    let last = last.filter(|last| good.0 < last.round.0.saturating_add(HOLDS));
     let attempt = last.and_then(|last| ATTEMPTS.iter().position(|(reason, _)| last.reason == *reason));
     attempt.map_or(0, |at| at + 1)
 }

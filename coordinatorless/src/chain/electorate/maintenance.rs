@@ -64,6 +64,7 @@ impl ChainState {
         let own_keys = format!("{PORTION}{name}.");
         let is_own = |passed: &Passed| passed.set.iter().any(|(key, _)| key.starts_with(&own_keys));
         (is_streamed || portions.all().len() > 1)
+            && !portions.has_had(added)
             && added.sequences <= portions.sequences().saturating_mul(MAX_GROWTH)
             && self.count_unattended(is_own) < MAX_PORTIONS
             && portions.last().start <= mix.given_by(name, self.agreed.next_batch)

@@ -2,6 +2,8 @@
 //!
 //! A run reads each portion once, as soon as it has arrived and the one before is used up. Without a new portion, the run
 //! repeats all that the set has. So a portion changes no position before its arrival.
+//!
+//! To append a portion that the set has already *cuts the set back*: the run reads that portion again at once, and drops all later ones.
 
 use super::DataSet;
 
@@ -39,11 +41,33 @@ impl Portions {
 
     /// Adds a portion that arrives when the set has reached the position `arrival`.
     pub(super) fn append(&mut self, data: DataSet, arrival: u64) {
-        self.0.push(Portion {
-            data,
-            offset: self.sequences(),
-            start: self.last().end().max(arrival),
-        });
+        let portion = match self.kept().into_iter().find(|one| one.data == data) {
+            Some(known) => Portion {
+                start: arrival,
+                ..known
+            },
+            None => Portion {
+                data,
+                offset: self.sequences(),
+                start: self.last().end().max(arrival),
+            },
+        };
+        self.0.push(portion);
+    }
+
+    /// Returns the portions that no cut has dropped.
+    pub fn kept(&self) -> Vec<Portion> {
+        let mut kept = Vec::<Portion>::new();
+        for portion in &self.0 {
+            kept.retain(|earlier| earlier.offset < portion.offset);
+            kept.push(*portion);
+        }
+        kept
+    }
+
+    /// Whether the set has this portion, or has dropped it.
+    pub fn has_had(&self, data: DataSet) -> bool {
+        self.0.iter().any(|one| one.data == data)
     }
 
     pub fn all(&self) -> &[Portion] {
@@ -60,13 +84,14 @@ impl Portions {
 
     /// Returns the portion for a position in the set, and the position in that portion. Both count over all epochs.
     pub fn locate(&self, position: u64) -> (Portion, u64) {
-        let newest = self.0[self.0.partition_point(|one| one.start <= position) - 1];
+        let at = self.0.iter().rposition(|one| one.start <= position).unwrap_or(0);
+        let newest = self.0[at];
         if position < newest.end() || newest.offset == 0 {
             return (newest, position - newest.start);
         }
         let sequences = newest.offset.saturating_add(newest.data.sequences);
         let index = position % sequences;
-        let repeated = self.0[self.0.partition_point(|one| one.offset <= index) - 1];
+        let repeated = self.0[self.0[..=at].iter().rposition(|one| one.offset <= index).unwrap_or(0)];
         (
             repeated,
             position / sequences * repeated.data.sequences + (index - repeated.offset),
@@ -92,13 +117,29 @@ mod tests {
             .collect()
     }
 
+    #[test]
+    fn a_cut_drops_the_later_portions_from_its_arrival_on() {
+        let data = |number| DataSet::new(Hash([number; 32]), 10);
+        let mut portions = Portions::new(data(1));
+        (2..=4).for_each(|number| portions.append(data(number), 0));
+        let before = portions.clone();
+        portions.append(data(2), 25);
+        portions.append(data(5), 80);
+        assert!((0..25).all(|position| before.locate(position) == portions.locate(position)));
+        let numbers =
+            |positions: Range<u64>| BTreeSet::from_iter(positions.map(|at| portions.locate(at).0.data.manifest.0[0]));
+        assert_eq!(numbers(25..80), BTreeSet::from([1, 2]));
+        assert_eq!(numbers(80..200), BTreeSet::from([1, 2, 5]));
+        assert!(read(&portions, 90..120).into_iter().eq(0..30));
+    }
+
     proptest! {
         #[test]
         fn a_portion_changes_no_earlier_position_and_an_epoch_covers_all(more in vec((1..30_u64, 0..90_u64), 1..6)) {
             let mut portions = Portions::new(DataSet::new(Hash::default(), 7));
             for (sequences, arrival) in more {
                 let before = portions.clone();
-                portions.append(DataSet::new(Hash::default(), sequences), arrival);
+                portions.append(DataSet::new(Hash([before.all().len() as u8; 32]), sequences), arrival);
                 let new = portions.last();
                 let all = portions.sequences();
                 prop_assert!((0..arrival).all(|position| before.locate(position) == portions.locate(position)));

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use clap::Args;
-use coordinatorless::chain::sets::{SET, STAGE};
+use coordinatorless::chain::sets::{PORTION, SET, STAGE};
 use coordinatorless::config::RunConfig;
 use coordinatorless::config::mix::{MAX_SETS, Mix, NOW, Weights, check_name};
 use coordinatorless::internal::{Rules, is_public_url};
@@ -33,6 +33,9 @@ pub struct TextArgs {
     /// Use these weights from this batch on [default: as soon as the amendment passes].
     #[arg(long, value_name = "N", requires = "mix")]
     from_batch: Option<BatchIndex>,
+    /// Keep only the first N portions of a streamed set, such as main=2. The run drops the later ones, and reads their files anew.
+    #[arg(long, value_name = "NAME=N", conflicts_with_all = ["mix", "sets", "restore"])]
+    keep_portions: Option<String>,
 }
 
 /// The part of an amendment that changes the data.
@@ -44,12 +47,49 @@ pub struct TextChange {
     pub lines: Vec<String>,
 }
 
+/// Reads `NAME=N`, and returns the change that drops the set's portions after number N.
+fn cut_back(mix: &Mix, written: &str) -> Result<TextChange, String> {
+    let (name, count) = written
+        .split_once('=')
+        .ok_or("write a set and a number, such as main=2")?;
+    let name = name.trim();
+    let portions = mix.portions(name).ok_or("the run has no set with this name")?;
+    let kept = portions.kept();
+    let count = count
+        .trim()
+        .parse::<usize>()
+        .ok()
+        .filter(|count| (1..kept.len()).contains(count));
+    let count = count.ok_or_else(|| {
+        format!(
+            "the set's last portion is number {}; keep fewer, but at least 1",
+            kept.len()
+        )
+    })?;
+    let value = Value::try_from(kept[count - 1].data).map_err(|error| error.to_string())?;
+    Ok(TextChange {
+        set: vec![(
+            format!("{PORTION}{name}.{}", portions.all().len() + 1),
+            value.to_string(),
+        )],
+        lines: vec![format!(
+            "so the set {name} keeps {count} of its {} portions",
+            kept.len()
+        )],
+    })
+}
+
 impl TextArgs {
     /// Prepares the new text in the peer's directory. That may take hours, so read the run's state afterwards.
     ///
     /// # Errors
     /// The weights do not fit the run, or the text cannot be used (exit code 2).
     pub fn prepare(&self, signer: &SignerArgs) -> Result<TextChange> {
+        if let Some(written) = &self.keep_portions {
+            let Signer { first, chain, .. } = Signer::open(signer)?;
+            let wrong = |why| usage(format!("--keep-portions {}: {why}", printable(written)));
+            return cut_back(&chain.typed_settings(&first).mix, written).map_err(wrong);
+        }
         let mut change = TextChange::default();
         let Some(written) = &self.mix else {
             return Ok(change);

@@ -25,6 +25,8 @@ pub struct Need {
     /// The set's first portion, and its last one so far.
     pub first: DataSet,
     pub last: DataSet,
+    /// The portions that an amendment can name only to cut the set back.
+    kept: Vec<DataSet>,
     /// The first batch that would repeat text without this portion.
     due: BatchIndex,
     readers: usize,
@@ -101,6 +103,7 @@ impl Need {
             sequences: next_size(portions.sequences(), given, end.map(|end| mix.given_among(name, end)))?,
             first: mix.set(name)?,
             last: last.data,
+            kept: portions.kept().iter().map(|portion| portion.data).collect(),
             due: last_batch_within(mix, name, last.end(), 0),
             readers: reader_count(given.saturating_sub(last.start), last.data),
             key: format!("{PORTION}{name}.{}", portions.all().len() + 1),
@@ -124,6 +127,7 @@ impl Need {
             name: MAIN.to_owned(),
             sequences,
             first: portions[0],
+            kept: Vec::new(),
             last,
             due,
             readers: reader_count(mix.given_by(&old, next), last),
@@ -158,7 +162,7 @@ impl Need {
     /// Returns the set that an amendment's settings add, if they add this portion and do nothing else.
     pub fn added_by(&self, settings: &[(String, String)]) -> Option<DataSet> {
         let set = settings.first()?.1.parse::<Value>().ok()?.try_into().ok()?;
-        (self.settings(set) == settings).then_some(set)
+        (self.settings(set) == settings && !self.kept.contains(&set)).then_some(set)
     }
 }
 

@@ -29,7 +29,9 @@ pub async fn fetch(
     let mut new: Vec<_> = mix.further_sets().filter(|(name, _)| is_new(name)).collect();
     new.extend(amendment.set.iter().filter_map(|(key, _)| {
         let (name, _) = key.strip_prefix(PORTION)?.split_once('.')?;
-        Some((name, mix.portions(name)?.last().data))
+        let (last, earlier) = mix.portions(name)?.all().split_last()?;
+        let is_cut = earlier.last().is_some_and(|before| last.offset <= before.offset);
+        (!is_cut).then_some((name, last.data))
     }));
     for (name, proposed) in new {
         let set = context.sets().try_out(proposed).await;

@@ -249,13 +249,15 @@ fn two_streamed_sets_grow_by_their_weights_after_their_files_have_moved() {
         .iter_mut()
         .for_each(|(name, _)| name.insert_str(0, "moved/"));
     let _member = join(&hub, home, &[]);
-    let has_all = |name: &str| {
-        let key = format!("training.data.portions.{name}.3");
+    let has_passed = |portion: &str| {
+        let key = format!("training.data.portions.{portion}");
         amendments(home, "passed")
             .iter()
             .any(|one| one.to_string().contains(&key))
     };
-    until(home, "all portions", 150, || has_all("main") && has_all("math"));
+    until(home, "all portions", 150, || {
+        has_passed("main.3") && has_passed("math.3")
+    });
 
     let batches = murmur(
         home,
@@ -275,4 +277,27 @@ fn two_streamed_sets_grow_by_their_weights_after_their_files_have_moved() {
     for sequences in read.values() {
         assert!(BTreeSet::from_iter(sequences).len() as u64 >= 4 * first["train_sequences"].as_u64().unwrap());
     }
+
+    let cut = |keep| {
+        murmur(
+            home,
+            &[
+                "propose",
+                "--dir=b",
+                "--yes",
+                "--reason=bad text",
+                "--keep-portions",
+                keep,
+            ],
+        )
+    };
+    assert!(stderr(&cut("main=3")).contains("last portion is number 3"));
+    until(home, "the member may propose", 150, || cut("main=2").status.success());
+    until(home, "the cut", 150, || {
+        for open in amendments(home, "open") {
+            murmur(home, &["vote", open["id"].as_str().unwrap(), "yes", "--dir=a"]);
+        }
+        has_passed("main.4")
+    });
+    until(home, "the dropped files are read anew", 150, || has_passed("main.5"));
 }
