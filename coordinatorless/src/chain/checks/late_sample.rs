@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 
 use super::audits::AuditTask;
 use super::late_audits::LATE_DRAW;
+use super::receipts::LONG_SAMPLE;
 use crate::chain::apply::contribution_of;
 use crate::chain::branches::branch_base;
 use crate::chain::state::ChainState;
@@ -16,8 +17,6 @@ use crate::wire::Scheme;
 
 /// The run's audit rate applies to at most this many rounds, because a sample of a longer span need not be larger.
 const RATED_ROUNDS: usize = 64;
-/// The sample of a long span at a low rate. It contains a round of a false tenth in 29 of 30 audits.
-pub(super) const LONG_SAMPLE: usize = 32;
 
 /// An order to draw a sample of a member's work from the stored records.
 #[derive(Clone)]

@@ -10,12 +10,13 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::late_sample::LONG_SAMPLE;
 use crate::types::*;
 use crate::voters::Voters;
 use crate::wire::{Canonical, Keys, Scheme, verify_bytes};
 
 const DOMAIN: &str = "late-audit-receipt";
+/// The sample of a long span at a low rate. It contains a round of a false tenth in 29 of 30 audits.
+pub(super) const LONG_SAMPLE: usize = 32;
 /// The most steps in an excerpt. The excerpts of a whole sample must fit into one message.
 const EXCERPT_STEPS: usize = 16;
 /// The most excerpts in a request.
