@@ -130,6 +130,53 @@ fn a_lone_member_adds_only_the_next_portion_of_a_streamed_text() {
 }
 
 #[test]
+fn a_lone_member_adds_only_the_next_set_of_an_upgraded_run() {
+    let add = |swarm: &mut Swarm, name: &str, start: u64, voters: &[usize]| {
+        let set = format!("{{ manifest = '{}', sequences = 100000 }}", Hash::of(name.as_bytes()));
+        let amendment = swarm.amendment(&[
+            (&format!("training.data.sets.{name}"), &set),
+            (&format!("training.data.stages.{start}"), &format!("{{ {name} = 1 }}")),
+        ]);
+        swarm.chain.check_amendment(&swarm.config, &amendment).unwrap();
+        swarm.pass(amendment, voters)
+    };
+    let mut swarm = friends(&[("protocol", "18")]);
+    let now = swarm.chain.agreed.next_batch;
+    assert!(add(&mut swarm, "main-2", now, &[0, 1, 2, 3]));
+    let upgrade = swarm.amendment(&[("protocol", "19")]);
+    assert!(swarm.pass(upgrade, &[0, 1, 2, 3]));
+    swarm.play(40);
+    swarm.keep(&[3], Exit::SignOff);
+    let from = swarm.chain.settings(&swarm.config).mix().stages().last().unwrap().0;
+    let adds = |name, batches| add(&mut swarm.clone(), name, from + batches, &[3]);
+    assert!(adds("main-3", 50_000));
+    assert!(!adds("main-3", 49_999));
+    assert!(!adds("main-3", 50_001));
+    assert!(!adds("other", 50_000));
+}
+
+#[test]
+fn only_the_electorate_drops_a_portion() {
+    let mut swarm = friends(&[("training.steering.streams_text", "true"), ("data.sequences", "10")]);
+    let more = format!("{{ manifest = '{}', sequences = 10 }}", Hash::of(b"more"));
+    let portion = swarm.amendment(&[("training.data.portions.main.2", &more)]);
+    assert!(swarm.pass(portion, &[0, 1, 2, 3]));
+    swarm.play(4);
+    let first = format!(
+        "{{ manifest = '{}', sequences = 10 }}",
+        swarm.config.mix().set("main").unwrap().manifest
+    );
+    let cuts = |swarm: &Swarm, voters: &[usize]| {
+        let cut = swarm.amendment(&[("training.data.portions.main.3", &first)]);
+        swarm.chain.check_amendment(&swarm.config, &cut).unwrap();
+        swarm.clone().pass(cut, voters)
+    };
+    assert!(cuts(&swarm, &[0, 1, 2, 3]));
+    swarm.keep(&[3], Exit::SignOff);
+    assert!(!cuts(&swarm, &[3]));
+}
+
+#[test]
 fn members_that_resign_hand_over_and_are_not_awaited() {
     let mut swarm = friends(&[("rewards.statement_rounds", "1000")]);
     let first = resignation(&swarm, 0);
