@@ -8,7 +8,7 @@
 //!    Norms above the weighted *median* are clipped to it, by a factor `floor(median * 2^32 / norm) / 2^32`. The median
 //!    covers all contributions with a weight and a norm above zero; of two middle ones it is the lower. Members with
 //!    less than half of the weight cannot move it beyond the norms of the others, and splitting into many small members
-//!    does not help them.
+//!    does not help them. [`Filter::SmoothPairs`] clips to a mean of the norms just below the median instead.
 //! 3. **Weights** are the numbers of tokens that the round counts for each contribution. If the largest has too many
 //!    bits, all are shifted right by the same amount ([`weight_shift`]), but never below 1.
 //! 4. **Sum.** Each value becomes an integer, `floor(value * clip * weight)` in units of `2^-32`, and is added to the
@@ -46,12 +46,13 @@
 //! step takes one pass, and so does [`Filter::Pairs`]. [`Filter::Sum`] takes two, and two more for each contribution
 //! that it removes.
 
+mod clipping;
 mod cosines;
 mod pairs;
 
 use std::ops::Range;
 
-use crate::codec::{CLIP_BITS, Caps, Codec, DecodeError, INNER_BITS, Rotation, VALUE_BITS, weighted_median};
+use crate::codec::{CLIP_BITS, Caps, Codec, DecodeError, INNER_BITS, Rotation, VALUE_BITS};
 #[allow(deprecated)]
 pub use crate::compat::aggregate;
 use crate::config::AggregationRule;
@@ -79,8 +80,11 @@ pub enum Filter {
     /// [`AggregationRule::Agreement`] up to protocol 15: compares each contribution with the sum of the others. Many
     /// liars that act together defeat it.
     Sum,
-    /// [`AggregationRule::Agreement`] from protocol 16 on: compares each contribution with each other one.
+    /// [`AggregationRule::Agreement`] in protocols 16 to 18: compares each contribution with each other one.
     Pairs,
+    /// [`AggregationRule::Agreement`] from protocol 19 on: as [`Self::Pairs`], with a limit on norms that does not jump
+    /// when a member leaves.
+    SmoothPairs,
 }
 
 impl Filter {
@@ -88,6 +92,7 @@ impl Filter {
     #[must_use]
     pub fn of(rule: AggregationRule, protocol: u16) -> Self {
         match rule {
+            AggregationRule::Agreement if protocol >= 19 => Self::SmoothPairs,
             AggregationRule::Agreement if protocol >= 16 => Self::Pairs,
             rule => rule.into(),
         }
@@ -254,7 +259,7 @@ impl<'a, C: Codec> Round<'a, C> {
         let weights = weights(contributions, filter)?;
         let caps = match filter {
             Filter::Mean => Caps::default(),
-            Filter::MedianNorm | Filter::Sum | Filter::Pairs => codec
+            Filter::MedianNorm | Filter::Sum | Filter::Pairs | Filter::SmoothPairs => codec
                 .caps(&blocks, &weights)
                 .map_err(|(contribution, source)| AggregateError::Decode { contribution, source })?,
         };
@@ -265,12 +270,13 @@ impl<'a, C: Codec> Round<'a, C> {
             threads,
         };
         let mut shares = round.shares(&weights)?;
-        if filter != Filter::Mean {
-            clip_to_median(&mut shares);
-        }
+        let limit = clipping::norm_limit(&shares, filter);
+        clipping::clip(&mut shares, limit);
         match filter {
             Filter::Sum if are_comparable(&shares) => keep_agreeing(&round, &mut shares)?,
-            Filter::Pairs if are_comparable(&shares) => compare_pairs(&round, &mut shares)?,
+            Filter::Pairs | Filter::SmoothPairs if are_comparable(&shares) => {
+                compare_pairs(&round, &mut shares, limit)?
+            }
             _ => check_all(codec, contributions, threads)?,
         }
         Ok((round, shares))
@@ -404,28 +410,12 @@ fn split_all<'a, C: Codec, S: AsRef<[u8]>>(
 /// any.
 fn weights<S: AsRef<[u8]>>(contributions: &[Weighted<'_, S>], filter: Filter) -> Result<Vec<u64>, AggregateError> {
     let min_bits = match filter {
-        Filter::Pairs => MIN_PAIRS_WEIGHT_BITS,
+        Filter::Pairs | Filter::SmoothPairs => MIN_PAIRS_WEIGHT_BITS,
         _ => MIN_WEIGHT_BITS,
     };
     let tokens = || contributions.iter().map(|weighted| weighted.tokens);
     let shift = weight_shift(contributions.len(), tokens().max().unwrap_or(0), min_bits)?;
     Ok(tokens().map(|tokens| (tokens >> shift).max(tokens.min(1))).collect())
-}
-
-/// Clips norms above the median to the median.
-fn clip_to_median(shares: &mut [Share]) {
-    let median = median_norm(shares);
-    for share in shares.iter_mut().filter(|share| share.norm > median) {
-        // The clip factor is below 2^32, because the norm is larger than the median.
-        share.clip = ((u128::from(median) << CLIP_BITS) / u128::from(share.norm)) as u64;
-    }
-}
-
-/// Returns the lower weighted median of the contributions' norms. Contributions without norm or weight do not count.
-/// Returns zero if none counts.
-fn median_norm(shares: &[Share]) -> u64 {
-    let counted = shares.iter().filter(|share| share.counts());
-    weighted_median(&mut counted.map(|share| (share.norm, share.weight)).collect::<Vec<_>>())
 }
 
 /// Smallest number of contributions that are compared. If only two disagree, nothing shows which one is wrong.
@@ -436,14 +426,13 @@ fn are_comparable(shares: &[Share]) -> bool {
 }
 
 /// Applies [`Filter::Pairs`] to the weights of the contributions that count.
-fn compare_pairs<C: Codec>(round: &Round<'_, C>, shares: &mut [Share]) -> Result<(), AggregateError> {
+fn compare_pairs<C: Codec>(round: &Round<'_, C>, shares: &mut [Share], norm_limit: u64) -> Result<(), AggregateError> {
     let norms: Vec<u64> = shares.iter().map(|share| share.norm).collect();
     let cosines = Cosines::of(round.codec, &round.blocks, &norms, &round.caps, round.threads)
         .map_err(|(contribution, source)| AggregateError::Decode { contribution, source })?;
-    let median = median_norm(shares);
     let member = |share: &Share| Member {
         weight: if share.counts() { share.weight } else { 0 },
-        length: ((u128::from(share.norm.min(median)) << LENGTH_BITS) / u128::from(median)).max(1) as u64,
+        length: ((u128::from(share.norm.min(norm_limit)) << LENGTH_BITS) / u128::from(norm_limit)).max(1) as u64,
     };
     let kept = pairs::kept_weights(&cosines, &shares.iter().map(member).collect::<Vec<_>>());
     for (share, weight) in shares.iter_mut().zip(kept).filter(|(share, _)| share.counts()) {
@@ -536,6 +525,7 @@ mod tests {
             norm,
             clip: 1 << CLIP_BITS,
         };
+        let median_norm = |shares: &[Share]| clipping::norm_limit(shares, Filter::MedianNorm);
         assert_eq!(median_norm(&[]), 0);
         assert_eq!(median_norm(&[share(5, 0), share(0, 9)]), 0);
         assert_eq!(median_norm(&[share(1, 7), share(1, 3)]), 3, "the lower of two");
