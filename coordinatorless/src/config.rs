@@ -63,6 +63,7 @@ fn later_keys() -> BTreeSet<(u16, &'static str)> {
     let later_tables = [
         (17, "training.batches"),
         (19, "training.data.portions"),
+        (19, "training.data.keep_portions"),
         (19, "training.data.streamed"),
     ];
     settings.chain(tables).chain(later_tables).collect()

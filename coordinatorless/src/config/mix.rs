@@ -23,6 +23,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use toml::Value;
 
+pub(crate) use self::portions::MAX_PORTIONS_AND_CUTS;
 #[doc(hidden)]
 pub use self::portions::{MAX_PORTIONS, Portion, Portions};
 use crate::notice::printable;
@@ -69,6 +70,8 @@ struct Stored {
     streamed: BTreeMap<String, bool>,
     /// For each set, its portions by their numbers. The set itself is portion 1.
     portions: BTreeMap<String, BTreeMap<String, StoredPortion>>,
+    /// For each set, the number of portions that its last cut has kept. The cut itself stands among `portions`.
+    keep_portions: BTreeMap<String, usize>,
 }
 
 #[derive(Deserialize)]
@@ -207,12 +210,16 @@ impl Mix {
             self.stages.retain(|stage| stage.from < from);
             self.stages.push(Stage { from, weights, before });
         }
-        let mut names = stored.streamed.keys().chain(stored.portions.keys());
+        let mut names = stored
+            .streamed
+            .keys()
+            .chain(stored.portions.keys())
+            .chain(stored.keep_portions.keys());
         if let Some(name) = names.find(|name| !self.sets.contains_key(*name)) {
             return Err(format!("the run has no set {}", printable(name)));
         }
-        if stored.portions.values().map(BTreeMap::len).sum::<usize>() > MAX_PORTIONS {
-            return Err(format!("a run adds at most {MAX_PORTIONS} portions"));
+        if stored.portions.values().map(BTreeMap::len).sum::<usize>() > MAX_PORTIONS_AND_CUTS {
+            return Err(format!("a run adds at most {MAX_PORTIONS_AND_CUTS} portions and cuts"));
         }
         for (name, portions) in &stored.portions {
             self.add_portions(name, portions)?;

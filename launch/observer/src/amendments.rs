@@ -176,7 +176,16 @@ impl Motion {
     pub fn effects(&self) -> Vec<String> {
         let value = |value: &Option<String>| value.as_deref().map_or("none".to_owned(), printable);
         let changes = self.changes.iter();
-        let changes = changes.map(|one| format!("{} from {} to {}", one.key, value(&one.old), value(&one.new)));
+        let changes = changes.map(
+            |one| match one.key.strip_prefix(coordinatorless::chain::sets::KEEP_PORTIONS) {
+                Some(set) => format!(
+                    "drop all portions of {} after number {}",
+                    printable(set),
+                    value(&one.new)
+                ),
+                None => format!("{} from {} to {}", one.key, value(&one.old), value(&one.new)),
+            },
+        );
         let restore = self
             .restore
             .map(|old| format!("back to the model after round {}", old.round));

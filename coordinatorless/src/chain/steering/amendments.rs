@@ -149,8 +149,8 @@ impl Amendment {
                 return Err(format!("{key} needs a value"));
             }
         }
-        if sets::is_portion(&self.set) && self.restore.is_some() {
-            return Err("an amendment that adds a portion cannot restore a model".to_owned());
+        if (sets::is_portion(&self.set) || sets::is_cut(&self.set)) && self.restore.is_some() {
+            return Err("an amendment that adds or drops a portion cannot restore a model".to_owned());
         }
         // Programs that do not know the new protocol must still understand the record that begins it.
         if self.sets(keys::PROTOCOL) && (self.set.len() > 1 || self.restore.is_some()) {
@@ -425,7 +425,11 @@ impl ChainState {
             round,
             author: amendment.author,
             reason: amendment.reason,
-            set: [sets::dated(amendment.set, self.agreed.next_batch), following].concat(),
+            set: [
+                sets::dated(&self.typed_settings(first).mix, amendment.set, self.agreed.next_batch),
+                following,
+            ]
+            .concat(),
             restore: amendment.restore,
             discarded_tokens: discarded.unwrap_or(charter.discarded_tokens(round)),
             idle_rounds: round.0 - charter.training_round(round),

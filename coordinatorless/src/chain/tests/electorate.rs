@@ -162,14 +162,39 @@ fn only_the_electorate_drops_a_portion() {
     let portion = swarm.amendment(&[("training.data.portions.main.2", &more)]);
     assert!(swarm.pass(portion, &[0, 1, 2, 3]));
     swarm.play(4);
-    let first = format!(
-        "{{ manifest = '{}', sequences = 10 }}",
-        swarm.config.mix().set("main").unwrap().manifest
-    );
+    let keeping = |count| swarm.amendment(&[("training.data.keep_portions.main", count)]);
+    for wrong in ["0", "2", "-1", "'1'"] {
+        assert!(
+            swarm.chain.check_amendment(&swarm.config, &keeping(wrong)).is_err(),
+            "{wrong}"
+        );
+    }
+    let disguised = swarm.amendment(&[("training.data.portions.main.3", &more)]);
+    assert!(swarm.chain.check_amendment(&swarm.config, &disguised).is_err());
+    // The cut stays valid if a further portion passes first.
+    let cut = keeping("1");
+    let further = format!("{{ manifest = '{}', sequences = 10 }}", Hash::of(b"further"));
+    let portion = swarm.amendment(&[("training.data.portions.main.3", &further)]);
+    assert!(swarm.pass(portion, &[0, 1, 2, 3]));
+    swarm.play(4);
     let cuts = |swarm: &Swarm, voters: &[usize]| {
-        let cut = swarm.amendment(&[("training.data.portions.main.3", &first)]);
         swarm.chain.check_amendment(&swarm.config, &cut).unwrap();
-        swarm.clone().pass(cut, voters)
+        let mut swarm = swarm.clone();
+        let has_passed = swarm.pass(cut.clone(), voters);
+        let kept = swarm
+            .chain
+            .typed_settings(&swarm.config)
+            .mix
+            .portions("main")
+            .unwrap()
+            .kept();
+        assert_eq!(kept.len(), if has_passed { 1 } else { 3 });
+        assert_eq!(
+            swarm.chain.charter().last_change().is_some(),
+            has_passed,
+            "no cut passes twice"
+        );
+        has_passed
     };
     assert!(cuts(&swarm, &[0, 1, 2, 3]));
     swarm.keep(&[3], Exit::SignOff);

@@ -9,6 +9,8 @@ use super::DataSet;
 
 /// The most portions that a run appends to all its sets together. Each about doubles its set.
 pub const MAX_PORTIONS: usize = 128;
+/// A run with all its portions can still cut its sets back.
+pub const MAX_PORTIONS_AND_CUTS: usize = MAX_PORTIONS + 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Portion {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use clap::Args;
-use coordinatorless::chain::sets::{PORTION, SET, STAGE};
+use coordinatorless::chain::sets::{KEEP_PORTIONS, SET, STAGE};
 use coordinatorless::config::RunConfig;
 use coordinatorless::config::mix::{MAX_SETS, Mix, NOW, Weights, check_name};
 use coordinatorless::internal::{Rules, is_public_url};
@@ -66,12 +66,8 @@ fn cut_back(mix: &Mix, written: &str) -> Result<TextChange, String> {
             kept.len()
         )
     })?;
-    let value = Value::try_from(kept[count - 1].data).map_err(|error| error.to_string())?;
     Ok(TextChange {
-        set: vec![(
-            format!("{PORTION}{name}.{}", portions.all().len() + 1),
-            value.to_string(),
-        )],
+        set: vec![(format!("{KEEP_PORTIONS}{name}"), count.to_string())],
         lines: vec![format!(
             "so the set {name} keeps {count} of its {} portions",
             kept.len()

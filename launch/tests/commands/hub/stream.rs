@@ -299,5 +299,6 @@ fn two_streamed_sets_grow_by_their_weights_after_their_files_have_moved() {
         }
         has_passed("main.4")
     });
+    assert!(crate::common::said(home, "a").contains("drop all portions of main after number 2"));
     until(home, "the dropped files are read anew", 150, || has_passed("main.5"));
 }
