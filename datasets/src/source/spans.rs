@@ -244,7 +244,7 @@ fn must_suit_legacy(file: &Listed, spans: &[Range<u64>]) -> Result<(), SourceErr
     }
 }
 
-/// What it costs to fetch some text of a file.
+/// The properties of a file that decide how many bytes a member fetches for its text.
 pub(crate) struct Access {
     pub is_packed: bool,
     /// The share of the file's bytes that lie in spans.

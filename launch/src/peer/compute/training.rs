@@ -40,6 +40,8 @@ use super::turns::Turns;
 use crate::captured::failure_in;
 use crate::device::fault::{Fault, catch, peer_stops};
 use crate::peer::context::{RunContext, batch_indices};
+use crate::peer::data::source::CACHE_WITHHELD;
+use crate::peer::data::text::NOT_HELD;
 use crate::peer::resources::capacity::kept_accumulators;
 use crate::peer::resources::placed::Placed;
 use crate::peer::ruin::Losses;
@@ -50,6 +52,8 @@ const POLL: Duration = Duration::from_millis(20);
 const SILENCE: Duration = Duration::from_secs(20);
 /// A peer stops after so many rounds in a row in which its GPU or the run's graph failed in an unknown way.
 const MOST_FAILURES: u32 = 5;
+/// A peer that has not trained yet stops after so many rounds in which only its own cache had the text.
+const MOST_WITHHELD_ROUNDS: u32 = 2;
 
 /// Everything that the thread needs from the start.
 pub struct Setup {
@@ -127,6 +131,8 @@ struct Trainer {
     failures: u32,
     /// The errors of the last rounds, if the run's graph failed in each of them.
     graph_failures: Vec<String>,
+    /// The rounds that lacked text which only the user can release. `None` once the peer has trained.
+    withheld_rounds: Option<u32>,
     /// How long this thread took to encode the last result. With a large model, that may be longer than the other
     /// members wait.
     encoding: Duration,
@@ -175,6 +181,7 @@ pub fn work(setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
         diverged: DivergedRounds::default(),
         fault: None,
         failures: 0,
+        withheld_rounds: Some(0),
         graph_failures: Vec::new(),
         encoding: Duration::ZERO,
         last_start: None,
@@ -198,6 +205,11 @@ pub fn work(setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
         if let Some(error) = trainer.graph_failures.get(MOST_FAILURES as usize - 1) {
             return Err(anyhow!(
                 "this peer stops, because {MOST_FAILURES} rounds in a row failed in the run's own model ({error}). Tell the run's founder"
+            ));
+        }
+        if trainer.withheld_rounds >= Some(MOST_WITHHELD_ROUNDS) {
+            return Err(anyhow!(
+                "this peer stops, because no member sends it the run's text. {CACHE_WITHHELD}"
             ));
         }
         match trainer.diverged.reason_to_stop() {
@@ -270,9 +282,15 @@ impl Trainer {
     fn judge(&mut self, error: Option<&anyhow::Error>) {
         let Some(error) = error else {
             self.failures = 0;
+            self.withheld_rounds = None;
             self.graph_failures.clear();
             return;
         };
+        if let Some(rounds) = &mut self.withheld_rounds {
+            // A member that has not answered may still have the text.
+            let reason = format!("{error:#}");
+            *rounds += u32::from(reason.contains(CACHE_WITHHELD) && reason.contains(NOT_HELD));
+        }
         let of_graph = failure_in(&describe(error));
         match Fault::of(error) {
             Some(Fault::Broken(reason)) => self.fault = Some(reason),

@@ -29,6 +29,8 @@ const PAUSES: [Duration; 3] = [
 const REST: Duration = Duration::from_secs(15);
 /// The most groups of blocks that are rebuilt from compressed lines at the same time.
 const LANES: usize = 4;
+/// The reason why an offline peer does not read its own copy of the text.
+pub(crate) const CACHE_WITHHELD: &str = "HF_HUB_OFFLINE is set, and the copy in this machine's cache may be private; to use it and share it with this run, add --hub-login";
 
 pub(crate) struct Source {
     pub index: Index,
@@ -86,7 +88,7 @@ impl Source {
         Ok(self.fetch_all(block..block + 1).await?.concat())
     }
 
-    /// Does the same as [`Self::fetch`]. Of compressed lines, it also stores the blocks that take turns with this one,
+    /// Does the same as [`Self::fetch`]. If the source has compressed lines, it also stores the other blocks of the group,
     /// because the same download gives them.
     pub async fn fetch_with_neighbours(self: &Arc<Self>, block: u32) -> Result<Vec<u8>> {
         if !self.data.manifest().is_packed_stream() {
@@ -133,10 +135,7 @@ impl Source {
             if let Ok(rebuilt) = self.rebuild(blocks, &files[0], true) {
                 return Ok(rebuilt);
             }
-            ensure!(
-                self.uses_cache || !Pinned::is_offline(),
-                "HF_HUB_OFFLINE is set, and the copy in this machine's cache may be private; to use it and share it with this run, add --hub-login"
-            );
+            ensure!(self.uses_cache || !Pinned::is_offline(), CACHE_WITHHELD);
         }
         for file in &files {
             self.origin.url(file)?;

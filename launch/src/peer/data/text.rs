@@ -43,6 +43,8 @@ const NEAREST: usize = 2;
 /// the members yet.
 const ATTEMPTS: u32 = 3;
 const PAUSE: Duration = Duration::from_secs(1);
+/// The words of an error for a member that has answered without the block.
+pub(crate) const NOT_HELD: &str = "does not have it";
 /// Pause between attempts to fetch text that is not urgent.
 const LATER: Duration = Duration::from_secs(10);
 /// Number of blocks that are fetched ahead at the same time.
@@ -395,13 +397,15 @@ impl Peers {
             // A peer that sends almost nothing must not keep this block from the others. On a slow link, the later
             // attempts have enough time.
             let patience = transfer_timeout(place.bytes.end - place.bytes.start) * 4u32.pow(attempt);
-            for peer in order {
+            for (turn, peer) in order.into_iter().enumerate() {
                 match timeout(patience, self.ask(peer, block, MAX_BLOCK_BYTES)).await {
                     Ok(Ok(Some(bytes))) => match self.store(Some(peer), block, bytes).await {
                         true => return Ok(()),
                         false => reason = format!("{} sent a wrong one", peer.short()),
                     },
-                    Ok(Ok(None)) => reason = format!("{} does not have it", peer.short()),
+                    // Any failure replaces this reason, so it remains only if all peers lack the block.
+                    Ok(Ok(None)) if turn == 0 => reason = format!("{} {NOT_HELD}", peer.short()),
+                    Ok(Ok(None)) => {}
                     Ok(Err(error)) => reason = error.to_string(),
                     Err(_) => reason = format!("{} had not sent it after {patience:.0?}", peer.short()),
                 }
