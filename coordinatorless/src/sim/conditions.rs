@@ -63,6 +63,9 @@ pub struct Conditions {
 pub struct Machines {
     /// Groups of peers that share a machine, which has the speed of the first of them. Every other peer has its own.
     pub shared: Vec<Vec<usize>>,
+    /// Whether a machine trains between two replays, as a real peer with one GPU does. Otherwise replays queue up.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub take_turns: bool,
 }
 
 /// Each peer's line to the internet, which all its transfers and messages share.

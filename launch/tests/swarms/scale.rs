@@ -9,11 +9,9 @@ fn more_members_train_more_and_send_less_with_equal_models() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     // All rounds end when everybody has delivered. The line takes almost nothing, so k falls from the fifth member on.
-    // Without snapshots, an auditor rebuilds its model from round 1, which takes many of these short rounds.
     let rest =
         "\nmax_inner_steps = 3\nscale = { line_mbit = 0.0001, member_batches = 3 }\n[membership]\nround_batches = 3
-        regroup_secs = 300\n[timing]\ntrain_secs = 9.0\nview_timeout_secs = 30\n[storage]\nsnapshot_rounds = 5000
-        [verification]\nverdict_rounds = 64";
+        regroup_secs = 300\n[timing]\ntrain_secs = 9.0\nview_timeout_secs = 30\n[storage]\nsnapshot_rounds = 5000";
     run_file(home, "scale", rest);
     let mut peers = vec![("a", up(home, "a", &["new", "run.toml"]))];
     wait(home, "a", &["round>=1"]);

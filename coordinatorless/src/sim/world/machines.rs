@@ -15,6 +15,7 @@ pub(super) struct Hardware {
     bookings: BTreeMap<usize, Booking>,
     /// The largest share of the running machines' speed that liars have had.
     liars_share: f64,
+    take_turns: bool,
 }
 
 /// The times up to which a machine is taken. A job that is stopped early keeps its time.
@@ -22,6 +23,8 @@ pub(super) struct Hardware {
 struct Booking {
     jobs: Micros,
     speed_tests: Micros,
+    /// Further replays wait until this time, or until the machine has trained.
+    reserved_for_training: Micros,
 }
 
 impl Hardware {
@@ -31,6 +34,7 @@ impl Hardware {
             shared: groups
                 .flat_map(|group| group.iter().map(|peer| (*peer, group[0])))
                 .collect(),
+            take_turns: machines.take_turns,
             ..Self::default()
         }
     }
@@ -70,6 +74,20 @@ impl World {
             booking.jobs = end;
         }
         end
+    }
+
+    /// Keeps further replays off a peer's machine until `end`, if machines take turns.
+    pub(super) fn reserve_for_training(&mut self, at: usize, end: Micros) {
+        let take_turns = self.hardware.as_ref().is_some_and(|all| all.take_turns);
+        if take_turns && let Some(booking) = self.booking(at) {
+            booking.reserved_for_training = end;
+        }
+    }
+
+    pub(super) fn is_reserved_for_training(&mut self, at: usize) -> bool {
+        let now = self.now;
+        self.booking(at)
+            .is_some_and(|booking| now < booking.reserved_for_training)
     }
 
     /// Returns how much of the next `time` other speed tests leave to this peer's. Later jobs wait that much longer.

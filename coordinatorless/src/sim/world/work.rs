@@ -34,7 +34,10 @@ impl World {
             let time = self.global(at, task.until).saturating_sub(self.free_from(at));
             match quota.min(time / batch) {
                 0 => (0, self.now),
-                done => (done, self.occupy(at, done * batch)),
+                done => {
+                    self.reserve_for_training(at, self.now);
+                    (done, self.occupy(at, done * batch))
+                }
             }
         };
         let life = self.peers[at].life;
@@ -187,6 +190,9 @@ impl World {
             self.partition[*of] == self.partition[at] && self.peers[*of].state.is_some() && !self.liars.is_offline(*of)
         };
         if (processes.iter().any(there) && self.fetches_pieces(at, &task.contribution)) || self.liars.is_lazy(at) {
+            if self.is_reserved_for_training(at) {
+                return self.request_opening_in(SECOND, at, task, window);
+            }
             return self.replay(at, task);
         }
         if round >= window.end {
@@ -269,7 +275,12 @@ impl World {
             .chain(at)?
             .records_left(&self.config, task)
             .saturating_mul(micros(self.config.timing.train_secs));
-        (task.is_late() || self.free_from(at).saturating_add(time) <= self.now + left).then(|| self.occupy(at, time))
+        if !task.is_late() && self.free_from(at).saturating_add(time) > self.now + left {
+            return None;
+        }
+        let end = self.occupy(at, time);
+        self.reserve_for_training(at, end.saturating_add(micros(self.config.timing.collect_secs)));
+        Some(end)
     }
 
     fn query_trace_later(&mut self, at: usize, query: TraceQuery) {

@@ -9,10 +9,11 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use coordinatorless::chain::audits::AuditTask;
 use coordinatorless::chain::charter::Charter;
+use coordinatorless::config::RunConfig;
 use coordinatorless::node::{AccumulatorOpening, ModelSource, NodeStatus, TrainerEvent};
 use coordinatorless::types::{Finding, Hash, Trace, Verdict};
 use gradient_verify::noise::NoiseMemory;
@@ -156,6 +157,8 @@ pub struct Setup {
     pub contributions: Contributions,
     /// The model for replays and evaluations.
     pub model: Arc<Turns<Placed>>,
+    /// Whether training needs the same model.
+    pub takes_turns: bool,
     /// Whether training needs the same model, and it is on a GPU.
     pub shares_card: bool,
     /// The number of CPU threads, as for training. If the audited member uses as many, an honest replay gives the same
@@ -308,16 +311,28 @@ impl Setup {
             self.give_up(order);
             return Ok(());
         }
-        let earlier = |step: &_| self.contributions.read(step);
+        let has_stopped = Cell::new(false);
+        // A rebuild that outlasts its audit would make the next audit late too, and so all later ones.
+        let earlier = |step: &_| {
+            has_stopped.set(is_over());
+            ensure!(!has_stopped.get(), "its verdict is no longer awaited");
+            self.contributions.read(step)
+        };
         // The CPU rebuilds the round's model, which may take a minute. The card can train meanwhile.
         let rebuild = || self.context.round_start(source.clone(), &earlier);
         let mut rebuilt = match start.upgrade() {
             Some(start) => Some(Arc::unwrap_or_clone(start)),
-            None => self.can_spare_card().then(rebuild).transpose()?,
+            None => match self.can_spare_card().then(rebuild).transpose() {
+                Err(_) if has_stopped.get() => {
+                    self.give_up(order);
+                    return Ok(());
+                }
+                rebuilt => rebuilt?,
+            },
         };
         let mut model = self.model.take();
         let steps = order.contribution.commit.tokens / settings.training.tokens_per_step();
-        let (began, clock, has_stopped) = (Instant::now(), RefCell::new(Clock::default()), Cell::new(false));
+        let (began, clock) = (Instant::now(), RefCell::new(Clock::default()));
         let pace = |node: &NodeStatus| Pacing::of(&node.chain, &settings.config, order, steps);
         let pacing = self.status.borrow().as_ref().map(pace).unwrap_or_default();
         let waited = Cell::new(Duration::ZERO);
@@ -376,7 +391,25 @@ impl Setup {
             }
             Err(error) => return Err(error),
         }
+        drop(model);
+        self.let_training_resume(order, began.elapsed(), &settings.config, queue);
         Ok(())
+    }
+
+    /// Waits for training to take its turn, if an audit has kept this peer out of a whole round. An audit that ends during
+    /// an exchange would otherwise be followed by the next one, and a slow GPU would deliver nothing for many rounds.
+    fn let_training_resume(&self, order: &AuditTask, took: Duration, config: &RunConfig, queue: &Queue) {
+        let round = Duration::from_secs_f64(config.timing.collect_secs);
+        let is_training = || {
+            self.status
+                .borrow()
+                .as_ref()
+                .is_some_and(|node| !node.chain.is_idle(config))
+        };
+        let is_pressed = || self.done.is_closed() || (self.has_other_work(queue) && queue.1.borrow().has_urgent());
+        if self.takes_turns && took > round && !order.is_late() {
+            self.model.give_way(round, || is_training() && !is_pressed());
+        }
     }
 
     fn report(&self, order: &AuditTask, found: Option<(Verdict, Option<Trace>)>) -> Result<()> {
@@ -445,7 +478,7 @@ impl Setup {
         }
         // The next round's steps go first, so that the evaluation falls into the exchange.
         if self.can_spare_card() {
-            self.model.give_way(NEXT_ROUND);
+            self.model.give_way(NEXT_ROUND, || true);
         }
         let evaluation = self.evaluator.evaluate(&self.model, of, Some(params))?;
         log_error(self.checkpoints.consider(of.round, evaluation.found, params));

@@ -165,6 +165,7 @@ impl Threads {
             evaluator,
             context: context.clone(),
             contributions: channels.contributions.clone(),
+            takes_turns: Arc::ptr_eq(&trained, &audited),
             shares_card: device.is_cuda() && Arc::ptr_eq(&trained, &audited),
             model: audited,
             threads,

@@ -27,10 +27,10 @@ impl<T> Turns<T> {
         self.value.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until the other thread has its turn, but no longer than `patience`.
-    pub fn give_way(&self, patience: Duration) {
+    /// Waits until the other thread has its turn, but no longer than `patience`, and only while `may_come` holds.
+    pub fn give_way(&self, patience: Duration, may_come: impl Fn() -> bool) {
         let began = Instant::now();
-        while self.value.try_lock().is_ok() && began.elapsed() < patience {
+        while self.value.try_lock().is_ok() && began.elapsed() < patience && may_come() {
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -55,9 +55,10 @@ mod tests {
     #[test]
     fn a_thread_that_gives_way_comes_second_unless_the_other_stays_away() {
         let turns = Turns::new(Vec::new());
-        turns.give_way(Duration::from_millis(20));
+        turns.give_way(Duration::from_millis(20), || true);
+        turns.give_way(Duration::from_secs(3600), || false);
         std::thread::scope(|scope| {
-            let evaluation = scope.spawn(|| turns.give_way(Duration::from_secs(3600)));
+            let evaluation = scope.spawn(|| turns.give_way(Duration::from_secs(3600), || true));
             std::thread::sleep(Duration::from_millis(50));
             assert!(!evaluation.is_finished());
             let mut turn = turns.take();

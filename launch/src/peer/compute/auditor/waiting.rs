@@ -66,6 +66,13 @@ impl<T> Waiting<T> {
         self.tasks.is_empty()
     }
 
+    /// Returns whether a dispute or a late audit waits.
+    pub fn has_urgent(&self) -> bool {
+        self.tasks
+            .iter()
+            .any(|(urgency, _)| matches!(urgency, Urgency::Late | Urgency::Dispute(_)))
+    }
+
     /// Takes the most urgent task.
     pub fn next(&mut self) -> Option<T> {
         let is_model = |urgency| matches!(urgency, Urgency::Model(_));
