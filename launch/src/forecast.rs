@@ -12,17 +12,20 @@
 
 pub mod advice;
 pub mod card;
+mod efficiency;
 pub mod ends;
 pub mod expected;
 mod line;
 pub mod needs;
 pub mod rounds;
+pub mod scaling;
 mod steps;
 #[cfg(test)]
 mod tests;
 pub mod text;
 mod text_traffic;
 pub mod trial;
+mod ways;
 
 use anyhow::Result;
 use coordinatorless::chain::slices::SUMMERS;
@@ -34,6 +37,7 @@ use serde::Serialize;
 use trainer::codec::reference::heavy_tailed;
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, Slices};
 
+use self::efficiency::{RunShape, likely_range, sum_noise};
 pub use self::expected::{Expected, Machine};
 pub use self::line::Line;
 pub use self::steps::Limit;
@@ -100,8 +104,14 @@ pub struct Forecast {
     pub end_secs: f64,
     /// The whole time: start, rounds, audits and end.
     pub days: Option<f64>,
-    /// The time that one of the members' computers would take alone.
+    /// The time that one of the members' computers would take alone for as many tokens.
     pub days_alone: Option<f64>,
+    /// The run's tokens, divided by those with which one computer reaches the same loss. It is estimated from small models.
+    pub token_factor: Option<f64>,
+    /// The shortest and the longest likely time in which that computer reaches the run's loss.
+    pub days_alone_to_loss: Option<[f64; 2]>,
+    /// The bytes of updates and messages that a member sends and receives in a day. Audits and text come on top.
+    pub daily_traffic: u64,
     /// The time that each further entry test adds; `None` unless the run is open.
     pub entry_test_secs: Option<f64>,
     /// The mean download of a member that joins during the run, and its time.
@@ -149,6 +159,10 @@ impl Forecast {
     pub fn of(plan: &RunPlan, members: usize, machine: &Machine) -> Result<Self> {
         let config = plan.draft()?;
         let scaled = Scaled::of(&config, members)?;
+        let sum_noise = scaled
+            .slices
+            .as_ref()
+            .map_or(0.0, |slices| sum_noise(&slices.sums()[0]));
         let (
             sums,
             Scaled {
@@ -195,7 +209,22 @@ impl Forecast {
         let (join_bytes, join_secs) = ends::late_join(plan, members, machine.line, rounds, applied);
         let all_steps = to_come.map(|tokens| tokens.div_ceil(plan.training.tokens_per_step()));
         let own_ends = ends::start_secs(plan, 1, machine) + ends::end_secs(1, machine);
-        let alone = |steps: u64| own_ends + steps as f64 * step_secs;
+        let days_alone = |steps: u64, factor: f64| (own_ends + steps as f64 * step_secs / factor) / 86_400.0;
+        let shape = to_come.map(|tokens| RunShape {
+            members,
+            params: plan.param_count(),
+            is_fine_tuning: plan.fine_tuning.is_some(),
+            tokens,
+            round_tokens: round_tokens as f64,
+            steps,
+            bytes_per_param: contribution_bytes as f64 / codec.params() as f64,
+            sum_noise,
+        });
+        let token_factor = shape.map(|shape| if members > 1 { shape.token_factor() } else { 1.0 });
+        let days_alone_to_loss = all_steps.zip(token_factor).map(|(steps, factor)| {
+            let [lowest, highest] = likely_range(factor);
+            [days_alone(steps, highest), days_alone(steps, lowest)]
+        });
         let all_bytes = kept_of_round(members as u64, contribution_bytes, sums.map(|(_, bytes)| bytes));
         let daily = |bytes: u64| (bytes as f64 * 86_400.0 / round_secs) as u64;
         let [daily_writes, spared_daily_writes] = writes_with(&config, all_bytes, round_secs)?.map(daily);
@@ -225,7 +254,10 @@ impl Forecast {
             start_secs,
             end_secs,
             days: rounds.map(|rounds| whole(rounds) / 86_400.0),
-            days_alone: all_steps.map(|steps| alone(steps) / 86_400.0),
+            days_alone: all_steps.map(|steps| days_alone(steps, 1.0)),
+            token_factor,
+            days_alone_to_loss,
+            daily_traffic: exchange.daily_traffic(round_secs),
             entry_test_secs,
             join_bytes,
             join_secs,
@@ -308,6 +340,7 @@ pub(crate) fn needed_verdict_rounds(plan: &RunPlan, line: Line, round_secs: f64)
 }
 
 /// The traffic of a voter in each direction.
+#[derive(Clone, Copy, Debug)]
 struct Exchange {
     /// The pieces that a member sends to summers, and those that the busiest summer receives.
     pieces: f64,
@@ -335,6 +368,10 @@ impl Exchange {
             bytes: spread + others * MESSAGE_BYTES,
             bytes_per_sec: (members.min(MAX_VOTERS) - 1) as f64 * heartbeat,
         }
+    }
+
+    fn daily_traffic(&self, round_secs: f64) -> u64 {
+        (2.0 * 86_400.0 * ((self.pieces + self.bytes) / round_secs + self.bytes_per_sec)) as u64
     }
 
     fn summing_secs(&self, line: Line) -> f64 {
@@ -386,18 +423,21 @@ pub fn length_in_words(plan: &RunPlan, expected: &Expected) -> Result<String> {
         _ => machine.in_words(),
     };
     let (members, line) = (count(expected.members as u64, "member"), machine.line);
-    let compared = forecast.days.zip(forecast.days_alone);
+    let compared = forecast.days.zip(forecast.days_alone_to_loss);
     let one = if machine.others.is_empty() {
         "One such computer"
     } else {
         "The fastest computer"
     };
     let alone = match compared.filter(|_| expected.members > 1 && forecast.meets_deadline) {
-        Some((days, alone)) if alone <= days => format!(
-            " {one} alone would finish sooner, in about {}: use `murmur train`, or plan a longer run.",
-            time(alone * 86_400.0)
+        Some((days, alone @ [_, longest])) if longest <= days => format!(
+            " {one} alone would finish sooner, and reach the same loss in {} (estimated from small models): use `murmur train`, or plan a longer run.",
+            range_of_days(alone)
         ),
-        Some((_, alone)) => format!(" {one} alone would take {}.", time(alone * 86_400.0)),
+        Some((_, alone)) => format!(
+            " {one} alone would take {} to the same loss (estimated from small models).",
+            range_of_days(alone)
+        ),
         None => String::new(),
     };
     let fetching = match ends::download(plan, line) {
@@ -413,6 +453,16 @@ pub fn length_in_words(plan: &RunPlan, expected: &Expected) -> Result<String> {
     Ok(format!(
         "The run {end}. For {members} with {computer} and {line}, {length}.{fetching}{alone}"
     ))
+}
+
+fn range_of_days(days: [f64; 2]) -> String {
+    match days.map(|days| time(days * 86_400.0)) {
+        [shortest, longest] if shortest == longest => format!("about {longest}"),
+        [shortest, longest] => {
+            let unit = longest.trim_start_matches(|c: char| c != ' ');
+            format!("{} to {longest}", shortest.trim_end_matches(unit))
+        }
+    }
 }
 
 /// Returns a duration in the unit that suits it.

@@ -184,11 +184,7 @@ impl Recipe {
         } else {
             least.sequences as f64 / usual.sequences as f64
         };
-        let mut rounds = sizing.fit(least)?;
-        // The gain of more bytes was measured only with small, new models.
-        if !is_large && plan.fine_tuning.is_none() {
-            rounds = sizing.soonest(rounds)?;
-        }
+        let rounds = sizing.soonest(least)?;
         let mut recipe = Self {
             wish: wish.clone(),
             subject: subject.clone(),
@@ -360,8 +356,8 @@ impl Recipe {
             format!("The size of the text is unknown ({why}). Check its name, and that it has at least a quarter of the run's tokens.")
         });
         // In an open run, a second summer checks each sum of a stranger.
-        let sliced = self.rounds.way.slices_from.filter(|_| !self.wish.is_open).map(|_| {
-            "This many members must sum by slice, which lets a lying member steer a part of the model. Invite only people that you trust, or plan for fewer members or faster lines.".to_owned()
+        let sliced = self.rounds.way.sum_k.filter(|_| !self.wish.is_open).map(|_| {
+            "This many members get the model sooner if they sum by slice, but that lets a lying member steer a part of the model. Invite only people that you trust, or plan for fewer members or faster lines.".to_owned()
         });
         [unread, short, sliced].into_iter().flatten().collect()
     }

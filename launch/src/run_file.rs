@@ -128,7 +128,7 @@ pub struct RunPlan {
     pub(crate) original: Option<PathBuf>,
     /// `None` if the run starts from random parameters, or from a predecessor, whose settings it keeps.
     pub(crate) fine_tuning: Option<FineTuning>,
-    protocol: u16,
+    pub(crate) protocol: u16,
     seed: Option<u64>,
     pub training: TrainingConfig,
     /// Whether the founders are inviters, which makes the run private.

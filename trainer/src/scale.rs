@@ -40,14 +40,14 @@ pub fn codec_for(planned: &AnyCodec, members: u64, bytes: u64) -> AnyCodec {
     AnyCodec::Sparse(with(least))
 }
 
-/// Returns the k with which `members` send if they sum by slice ([`crate::sums`]): 64 of 4096. A summer fetches its slice
-/// from all members, so k falls from 256 members on.
+/// Returns the k with which `members` send if they sum by slice ([`crate::sums`]), unless the run names one: 64 of 4096.
+/// A summer fetches its slice from all members, so k falls from 256 members on.
 #[must_use]
 pub fn sliced_k(chunk: usize, members: u64) -> usize {
     (chunk / (members / 4).clamp(64, LEAST_DENSITY as u64) as usize).max(1)
 }
 
-/// Returns the k of a slice's sum: 1024 of 4096. Further signs would add little to its energy.
+/// Returns the k of a slice's sum, unless the run names one: 1024 of 4096.
 #[must_use]
 pub fn sum_k(chunk: usize) -> usize {
     chunk / 4

@@ -12,6 +12,8 @@ pub const SCALE: &str = "scale";
 /// The most slices of a model, and the most bytes of one slice's sum. Their descriptions then take 230 kB of a record.
 pub const MAX_SLICES: u64 = 64;
 pub const MAX_SUM_BYTES: u64 = 128 << 20;
+/// The values in the largest chunk of the sparse codec.
+const MAX_K: u64 = 1 << 16;
 
 settings! {
     /// The table `[training.scale]`. A zero turns a rule off.
@@ -47,6 +49,15 @@ settings! {
         /// A run that sums by slice divides the model into this many slices. Each needs at least one chunk.
         #[serde(skip_serializing_if = "is_default")]
         pub slices: u64 = 0, within 0..=MAX_SLICES, chosen "32 with `slices_from`, or from 8.4M parameters", since 16;
+        /// While the run sums by slice, members send this many values of each chunk, but at most `compression.k` and
+        /// `sum_k`. Above 256 members, they send fewer.
+        /// With 0, they send 64 of 4,096, or `compression.k` if `line_mbit` is 0.
+        #[serde(skip_serializing_if = "is_default")]
+        pub slice_k: u64 = 0, within 0..=MAX_K, since 19, amended Followed;
+        /// The sum of a slice has this many values of each chunk. Its error stays in the model, and is smallest with half
+        /// of the values. With 0, a sum has a quarter of them.
+        #[serde(skip_serializing_if = "is_default")]
+        pub sum_k: u64 = 0, within 0..=MAX_K, since 19;
         /// Peers refuse the sum of a slice if it has more bytes than this.
         #[serde(skip_serializing_if = "is_default")]
         pub sum_bytes: u64 = 0, within 0..=MAX_SUM_BYTES, chosen "the largest size that a sum can have", since 16;

@@ -27,7 +27,7 @@ from pathlib import Path
 
 from far_hosts import build_wire, far_hosts
 from rehearsal import tables
-from rehearsal.computer import Computer, Failure
+from rehearsal.computer import Computer, Failure, build_library
 from rehearsal.judge import Account, judge, unpaid
 from rehearsal.play import Play
 from rehearsal.story import Story, draw
@@ -136,10 +136,7 @@ def main(args: argparse.Namespace) -> int:
     home, outcomes = Path(tempfile.mkdtemp(prefix="rehearsal-")), []
     try:
         build_wire(home)
-        source, library = Path(__file__).parent / "rehearsal/home_computer.c", home / "home_computer.so"
-        subprocess.run(
-            [os.environ.get("CC", "cc"), "-O2", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True
-        )
+        build_library(home)
         jobs = [Job(story, program, "--wait-for" in new, home, args.keep) for story in stories]
         with multiprocessing.Pool(min(args.jobs, len(jobs)), leave_signals_to_the_parent, maxtasksperchild=1) as pool:
             for outcome, report in pool.imap_unordered(rehearse, jobs):

@@ -1,10 +1,13 @@
-"""Serves one folder as every model of the Hugging Face Hub, for hosts without a route to the real one.
+"""Serves one folder as every model and dataset of the Hugging Face Hub, for hosts without a route to the real one.
 
     python3 launch/lab/python/stand_in_hub.py FOLDER ADDRESS PORT
 """
 
 import contextlib
+import functools
+import hashlib
 import json
+import mmap
 import re
 import socket
 import sys
@@ -12,6 +15,12 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 COMMIT = "0123456789abcdef0123456789abcdef01234567"
+
+
+@functools.cache
+def sha256(path: Path) -> str:
+    with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
+        return hashlib.sha256(content).hexdigest()
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -49,6 +58,8 @@ class Handler(BaseHTTPRequestHandler):
         self.send_response(status)
         self.send_header("X-Repo-Commit", COMMIT)
         self.send_header("Content-Length", str(length))
+        if "/datasets/" in self.path and (file := self.files.get(self.path.rpartition("/")[2])):
+            self.send_header("X-Linked-ETag", f'"{sha256(file)}"')
         if content_range:
             self.send_header("Content-Range", content_range)
         self.end_headers()

@@ -11,12 +11,9 @@ Needs `pip install blake3 pyarrow`. The topics are source files of cargo's downl
 import argparse
 import collections
 import contextlib
-import functools
 import glob
 import gzip
-import hashlib
 import json
-import mmap
 import os
 import random
 import re
@@ -32,7 +29,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 from real_peers import MURMUR, Peer, until
-from stand_in_hub import Handler, Server
+from stand_in_hub import Handler, Server, sha256
 from text import hashes_of, murmur, rewrite, stop_all
 
 Results = Iterator[dict[str, Any]]
@@ -60,14 +57,8 @@ timing.train_secs = 8
 """
 
 
-@functools.cache
-def sha256(path: Path) -> str:
-    with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
-        return hashlib.sha256(content).hexdigest()
-
-
 class Hub(Handler):
-    """Names the hashes of its files, counts their bytes, and spoils a share of its answers."""
+    """Counts the bytes of its files, and spoils a share of its answers."""
 
     counts: collections.Counter[str] = collections.Counter()
     faulty_share = 0.0
@@ -76,8 +67,6 @@ class Hub(Handler):
         pass
 
     def end_headers(self) -> None:
-        if file := self.files.get(self.path.rpartition("/")[2]):
-            self.send_header("X-Linked-ETag", f'"{sha256(file)}"')
         self.send_header("Retry-After", "1")
         self.send_header("Connection", "close")
         super().end_headers()

@@ -17,6 +17,7 @@ mod attack;
 mod capture;
 mod collusion;
 mod dct;
+mod from_run_file;
 mod kept;
 mod many;
 mod plan;
@@ -26,6 +27,7 @@ mod simulate;
 mod speedup;
 #[cfg(test)]
 mod tests;
+mod token_factors;
 mod variant;
 
 use std::path::{Path, PathBuf};
@@ -61,7 +63,7 @@ pub struct AlgorithmsArgs {
     /// What to compare.
     #[arg(long, value_enum, default_value_t = Preset::Short)]
     preset: Preset,
-    /// A file with a plan of your own, in the format of the plan.toml that this command writes.
+    /// A file with a plan of your own, in the format of the plan.toml that this command writes. An arm with `run_file = "PATH"` takes its optimizer and its exchange from that run file.
     #[arg(long, value_name = "FILE", conflicts_with = "preset")]
     plan: Option<PathBuf>,
     /// Folder for the results; an interrupted bench continues there.
@@ -123,6 +125,10 @@ pub fn run(args: &AlgorithmsArgs) -> Result<()> {
         written.push_str(&speedup.markdown());
         write(&args.dir.join("speedup.svg"), speedup.svg().as_bytes())?;
     }
+    if let Some(factors) = token_factors::TokenFactors::of(&bench.plan.series, &outcomes) {
+        written.push_str(&factors.markdown());
+        write(&args.dir.join("speed-to-loss.svg"), factors.svg().as_bytes())?;
+    }
     write(&args.dir.join("report.md"), written.as_bytes())?;
     write(&args.dir.join("report.csv"), table.as_bytes())?;
     if args.json {
@@ -171,6 +177,16 @@ fn read_plan(path: &Path) -> Result<Plan> {
     let refuse = |why: String| usage(format!("--plan {}: {why}", path.display()));
     let text = std::fs::read_to_string(path).map_err(|error| refuse(error.to_string()))?;
     let mut table: toml::Table = toml::from_str(&text).map_err(|error| refuse(error.to_string()))?;
+    for series in items(table.get_mut("series")) {
+        let workers = series
+            .get("setting")
+            .and_then(|setting| setting.get("workers")?.as_integer());
+        // `Plan::check` explains a wrong number.
+        let workers = workers.unwrap_or(1).clamp(1, plan::MOST_WORKERS as i64) as u64;
+        for arm in items(series.get_mut("arms")).filter_map(toml::Value::as_table_mut) {
+            from_run_file::expand(arm, workers).map_err(|error| refuse(format!("{error:#}")))?;
+        }
+    }
     let arms = items(table.get_mut("series")).flat_map(|series| items(series.get_mut("arms")));
     for kind in arms.filter_map(|arm| arm.get_mut("kind")?.as_table_mut()) {
         drop_quantizer(kind, "series.arms.kind.quantizer")?;

@@ -15,8 +15,8 @@ mod peak;
 mod points;
 mod proofs;
 mod protocol;
-mod rehearse;
 mod rounds;
+mod script;
 mod sim;
 mod size;
 mod soak;
@@ -70,7 +70,10 @@ enum Command {
     Soak(soak::SoakArgs),
     /// Plays whole runs with real peers and ordinary accidents (exit code 1 if honest work is lost).
     #[command(disable_help_flag = true)]
-    Rehearse(rehearse::RehearseArgs),
+    Rehearse(script::ScriptArgs),
+    /// Plays a public run with a tiny model, 16 real peers and two cheats (exit code 1 if its loss, bans or pay are wrong).
+    #[command(disable_help_flag = true)]
+    Miniature(script::ScriptArgs),
     /// Peers average a vector over real connections.
     #[command(after_help = "Example:\n  murmur-lab exchange --peers 4 --mib 64")]
     Exchange(exchange::ExchangeArgs),
@@ -149,7 +152,8 @@ fn main() -> ExitCode {
         Command::Codec(args) => codec_speed::run(&args),
         Command::Size(args) => size::run(&args),
         Command::Soak(args) => soak::run(&args),
-        Command::Rehearse(args) => rehearse::run(&args),
+        Command::Rehearse(args) => script::run("rehearse.py", &args),
+        Command::Miniature(args) => script::run("miniature.py", &args),
         Command::Peer(args) => run_peer(&args),
         Command::Exchange(args) => exchange::run(&args),
         Command::Algorithms(args) => algorithms::run(&args),

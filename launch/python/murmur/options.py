@@ -94,6 +94,7 @@ class _Hardware(Common, total=False):
     card: Sequence[str] | Word
     cores: Integer | None
     line: Word
+    max_traffic: Word
     ping: SupportsFloat | str | None
     tokens_per_sec: SupportsFloat | str | None
 

@@ -245,6 +245,9 @@ class Forecast(TypedDict):
     end_secs: float
     days: float | None
     days_alone: float | None
+    token_factor: float | None
+    days_alone_to_loss: list[float] | None
+    daily_traffic: int
     entry_test_secs: float | None
     join_bytes: int
     join_secs: float
@@ -266,6 +269,8 @@ class PlanReport(TypedDict):
     relay_advice: str | None
     smallest_card: str | None
     useful_members: int | None
+    saturating_members: int | None
+    traffic_limit: dict[str, float | None] | None
     assumed: str | None
     forecasts: list[Forecast]
     warnings: list[str]

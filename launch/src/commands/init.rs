@@ -14,6 +14,7 @@ use super::plan::MachineArgs;
 use crate::captured::must_have_sandbox;
 use crate::forecast::advice::Adviser;
 use crate::forecast::needs::{MainMemory, relay_advice};
+use crate::forecast::scaling::Scaling;
 use crate::forecast::text::cost_in_words;
 use crate::forecast::{Expected, Forecast, length_in_words};
 use crate::model_source::must_read_alike;
@@ -117,6 +118,11 @@ pub fn run(args: &InitArgs) -> Result<()> {
         "{length}\nMembers train for {:.0}% of a round. Create the run with `murmur new FILE`.",
         100.0 * forecast.training_share
     ));
+    if expected.members > 1 {
+        for line in Scaling::of(&plan, &machine, expected.members)?.lines() {
+            stderr.line(&line);
+        }
+    }
     let memory = (!machine.card.is_cpu()).then(|| MainMemory::of(&plan).in_words());
     for need in memory.into_iter().chain(relay_advice(&plan, &forecast)) {
         stderr.line(&need);

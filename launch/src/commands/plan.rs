@@ -6,14 +6,15 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::Args;
 use coordinatorless::chain::members::MAX_MEMBERS;
+use observer::allowance::TrafficLimit;
 use observer::output::{Bytes, Progress, count, print_json, thousands, usage};
 use serde::Serialize;
 
 use crate::forecast::advice::{Advice, Adviser};
 use crate::forecast::card::{Card, CardMemory, Cards};
-use crate::forecast::expected::{ping, speed, within};
+use crate::forecast::expected::{daily_bytes, ping, speed, within};
 use crate::forecast::needs::{MainMemory, relay_advice};
-use crate::forecast::rounds::Sizing;
+use crate::forecast::scaling::Scaling;
 use crate::forecast::text::{MOST_EPOCHS, estimated_tokens, guessed_cost, is_remote};
 use crate::forecast::{Expected, Forecast, Limit, Line, Machine, length_in_words, time};
 use crate::run_file::{Choices, PlannedSets, RunPlan, Text, Variants, must_describe_a_run};
@@ -53,6 +54,9 @@ pub(super) struct MachineArgs {
     /// Each member's CPU cores, which encode and add up the updates [default: 8].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=4096))]
     cores: Option<u32>,
+    /// The most bytes of updates that a member should send and receive in a day, week or month, such as 1TB/month. Audits and text come on top [default: none].
+    #[arg(long, value_name = "BYTES/PERIOD|none")]
+    max_traffic: Option<TrafficLimit>,
 }
 
 impl MachineArgs {
@@ -68,6 +72,7 @@ impl MachineArgs {
             ping_ms: self.ping.unwrap_or(file.ping_ms),
             tokens_per_sec: self.tokens_per_sec.or(file.tokens_per_sec.filter(|_| is_same_card)),
             cores: self.cores.unwrap_or(file.cores),
+            max_daily_traffic: self.max_traffic.map_or(file.max_daily_traffic, daily_bytes),
         }
     }
 }
@@ -105,8 +110,8 @@ struct Report {
     relay_advice: Option<String>,
     /// The card with the least memory that holds the whole model.
     smallest_card: Option<&'static str>,
-    /// The most members that a run of this length can keep busy; `None` without a length.
-    useful_members: Option<usize>,
+    #[serde(flatten)]
+    scaling: Scaling,
     /// The computer that was assumed without `--tokens-per-sec`.
     assumed: Option<String>,
     /// Sorted by members. Warnings and advice are for the last.
@@ -149,7 +154,7 @@ fn report(args: &PlanArgs) -> Result<Report> {
     summary.extend(plan.batch_advice());
     let adviser = Adviser::new(&variants, &plan, &machine, largest)?;
     let (tokens, card_memory) = (plan.planned_tokens(), CardMemory::of(&plan));
-    let useful_members = tokens.map(|tokens| Sizing::new(&plan, &machine, 1, tokens).useful_members());
+    let scaling = Scaling::of(&plan, &machine, largest.members)?;
     let text_tokens = text_tokens(&plan);
     let epochs = tokens.zip(text_tokens).map(|(run, text)| run as f64 / text as f64);
     let (mut advice, most) = (
@@ -174,7 +179,7 @@ fn report(args: &PlanArgs) -> Result<Report> {
         main_memory: MainMemory::of(&plan),
         relay_advice: relay_advice(&plan, largest),
         smallest_card: card_memory.smallest_card(),
-        useful_members: useful_members.transpose()?,
+        scaling,
         warnings,
         advice,
         forecasts,
@@ -239,12 +244,7 @@ impl Report {
         lines.push("\nThe run file leaves these settings to Murmur:".to_owned());
         lines.push(self.settings.to_string().replace("\n\n", "\n"));
         lines.extend(table(&self.forecasts));
-        lines.extend(self.useful_members.map(|members| {
-            format!(
-                "\nWith rounds that suit them, this run has work for about {}. More would wait over a fifth of the time, or get a worse model.",
-                count(members as u64, "member")
-            )
-        }));
+        lines.extend(self.scaling.lines().iter().map(|line| format!("\n{line}")));
         lines.extend(self.warnings.iter().map(|warning| format!("\nWarning: {warning}")));
         if let Some(base) = self.forecasts.last().filter(|_| !self.advice.is_empty()) {
             let members = count(base.members as u64, "member");
@@ -258,7 +258,7 @@ impl Report {
 }
 
 /// Returns the figures of a forecast with their names. The flag marks those that show the effect of advice.
-fn rows(of: &Forecast) -> [(&'static str, String, bool); 32] {
+fn rows(of: &Forecast) -> [(&'static str, String, bool); 36] {
     let limit = match of.steps_limited_by {
         Limit::TrainSecs => "train_secs",
         Limit::MaxInnerSteps => "max_inner_steps",
@@ -266,6 +266,7 @@ fn rows(of: &Forecast) -> [(&'static str, String, bool); 32] {
         Limit::MemberBatches => "member_batches",
     };
     let or_none = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
+    let to_loss = |end: usize| or_none(of.days_alone_to_loss.map(|days| time(days[end] * 86_400.0)));
     let end = of.days.map(|days| match of.meets_deadline {
         true => time(days * 86_400.0),
         false => "never".to_owned(),
@@ -290,6 +291,7 @@ fn rows(of: &Forecast) -> [(&'static str, String, bool); 32] {
         ("text in a round", Bytes(of.text_bytes).to_string(), false),
         ("download in a round", Bytes(of.down_bytes).to_string(), false),
         ("upload in a round", Bytes(of.up_bytes).to_string(), true),
+        ("updates in a day", Bytes(of.daily_traffic).to_string(), true),
         ("length of a round", time(of.round_secs), false),
         ("  training", time(of.train_secs), false),
         (
@@ -319,6 +321,13 @@ fn rows(of: &Forecast) -> [(&'static str, String, bool); 32] {
             "one computer alone",
             or_none(of.days_alone.map(|days| time(days * 86_400.0))),
             false,
+        ),
+        ("  to this loss, from", to_loss(0), false),
+        ("  up to", to_loss(1), false),
+        (
+            "token factor",
+            or_none(of.token_factor.map(|factor| format!("{factor:.1}"))),
+            true,
         ),
         ("an entry test adds", or_none(of.entry_test_secs.map(time)), false),
         ("a later join fetches", Bytes(of.join_bytes).to_string(), true),

@@ -6,15 +6,16 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use coordinatorless::chain::max_members;
 use coordinatorless::config::RunConfig;
-use observer::output::{count, thousands};
+use observer::output::{Bytes, count, thousands};
 use serde::Serialize;
 use toml::Value;
 
 use super::card::CardMemory;
 use super::rounds::{
-    FEW_STRANGERS, FEWEST_LORA_STEPS, GOOD_SHARE, LEAST_K, MOST_STEPS, OPEN_ROUNDS, Sizing, TOKENS_PER_PARAMETER, Work,
+    FEW_STRANGERS, FEWEST_LORA_STEPS, GOOD_SHARE, MOST_STEPS, OPEN_ROUNDS, Sizing, TOKENS_PER_PARAMETER, Work,
     few_rounds,
 };
+use super::ways::LEAST_K;
 use super::{Forecast, Machine, needed_verdict_rounds};
 use crate::run_file::{Choices, RunPlan, Variants};
 
@@ -23,7 +24,7 @@ const SPARE_QUOTAS: f64 = 4.0;
 /// The founder gets a warning if serving the text takes more than this share of its upload.
 const TEXT_SHARE: f64 = 0.2;
 const LONGER: &str = "Longer rounds or smaller updates, within the limits in which they cost little loss";
-const LARGER: &str = "Larger updates, for which members may wait, but from which a model learns more";
+const LARGER: &str = "Larger or more frequent updates, for which members may wait, but from which a model learns more";
 const SLICED: &str = "Sums by slice, which need less traffic, but let a lying member steer a part of the model";
 
 /// Values by their dotted names in the run file.
@@ -128,6 +129,13 @@ impl<'a> Adviser<'a> {
         if is_fixed && base.k.is_some() && base.members > 4 && base.training_share < GOOD_SHARE {
             all.push("The run file names training.outer_lr, so neither k nor that rate follows the number of members, and they wait for large updates. Leave the setting out.".to_owned());
         }
+        if let Some(limit) = self.exceeded_limit(base) {
+            all.push(format!(
+                "With {members}, the updates of each take {} a day, more than the limit of {}. `murmur init --max-traffic` chooses rounds that keep it.",
+                Bytes(base.daily_traffic),
+                Bytes(limit)
+            ));
+        }
         let text_mbit = (base.members - 1) as f64 * base.text_bytes as f64 / base.round_secs / 125_000.0;
         if self.plan.mirrors.is_empty() && !self.plan.streams && text_mbit > TEXT_SHARE * self.machine.line.up_mbit {
             all.push(format!(
@@ -182,17 +190,15 @@ impl<'a> Adviser<'a> {
         self.tried("More tokens, if there is enough text", changes)
     }
 
-    /// Fits the rounds to the line, if members wait much or their updates are too small.
+    /// Fits the rounds to the line, if that brings the model sooner, or if the updates are too small or too large.
     fn other_rounds(&self) -> Option<Advice> {
         let (base, allowed) = (self.base, self.config.membership.max_quota);
         let is_starved = |of: &Forecast| of.k.is_some_and(|k| k < LEAST_K);
-        if base.training_share >= GOOD_SHARE && base.meets_deadline && !is_starved(base) {
-            return None;
-        }
+        let is_wrong = |of: &Forecast| is_starved(of) || self.exceeded_limit(of).is_some();
         let advice = [allowed.max(MOST_STEPS), allowed]
             .into_iter()
             .find_map(|most| self.rounds_of(most))?;
-        (!is_starved(&advice.forecast) && (is_starved(base) || self.is_faster(&advice))).then_some(advice)
+        (!is_wrong(&advice.forecast) && (is_wrong(base) || self.is_faster(&advice))).then_some(advice)
     }
 
     /// Returns the rounds that suit the line, with at most so many steps.
@@ -212,7 +218,7 @@ impl<'a> Adviser<'a> {
             sequences: training.batch_sequences as u64,
             steps: self.base.steps,
         };
-        let rounds = sizing.fit(present).ok()?;
+        let rounds = sizing.soonest(present).ok()?;
         let (advised, warmup) = (sizing.plan_with(&rounds), training.schedule.warmup_tokens);
         let whole = |value: Value| value.try_into().map_or(0, |number: f64| number as u64);
         let chosen = advised.choices.chosen();
@@ -241,8 +247,19 @@ impl<'a> Adviser<'a> {
             _ => true,
         };
         let changes = Changes::from_iter(all.filter(is_needed).map(|(key, value)| (key.to_owned(), value)));
-        let what = if rounds.way.k > self.base.k { LARGER } else { LONGER };
-        self.tried(rounds.way.slices_from.map_or(what, |_| SLICED), changes)
+        let what = if rounds.way.k > self.base.k || rounds.work.steps < present.steps {
+            LARGER
+        } else {
+            LONGER
+        };
+        self.tried(
+            if rounds.way.sum_k.is_some() && self.base.slices.is_none() {
+                SLICED
+            } else {
+                what
+            },
+            changes,
+        )
     }
 
     /// Lets k follow the members' line, if the run fits k to another one.
@@ -255,7 +272,8 @@ impl<'a> Adviser<'a> {
         };
         let advice = self.tried(what, Changes::from([("training.scale.line_mbit".to_owned(), mbit)]))?;
         let k = advice.forecast.k?;
-        (k > self.base.k? / 4 * 5 || (k >= LEAST_K && self.is_faster(&advice))).then_some(advice)
+        let is_larger = k > self.base.k? / 4 * 5 && self.exceeded_limit(&advice.forecast).is_none();
+        (is_larger || (k >= LEAST_K && self.is_faster(&advice))).then_some(advice)
     }
 
     /// Peers keep the contributions of two snapshot intervals. An interval must still cover the time for an audit.
@@ -270,9 +288,16 @@ impl<'a> Adviser<'a> {
         (advice.forecast.disk_bytes < self.base.disk_bytes / 4 * 3).then_some(advice)
     }
 
-    /// Returns whether a change gives a run that works, and raises the share of training by a tenth.
+    /// Returns whether a change gives a run that works, and reaches a loss a tenth sooner.
     fn is_faster(&self, advice: &Advice) -> bool {
         let (base, changed) = (self.base, &advice.forecast);
-        changed.meets_deadline && (!base.meets_deadline || changed.training_share >= 1.1 * base.training_share)
+        let speed = |of: &Forecast| of.training_share / of.token_factor.unwrap_or(1.0);
+        changed.meets_deadline && (!base.meets_deadline || speed(changed) >= 1.1 * speed(base))
+    }
+
+    fn exceeded_limit(&self, forecast: &Forecast) -> Option<u64> {
+        self.machine
+            .max_daily_traffic
+            .filter(|limit| forecast.daily_traffic > *limit)
     }
 }

@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use coordinatorless::chain::members::MAX_MEMBERS;
+use observer::allowance::{Period, TrafficLimit};
 use observer::output::usage;
 use observer::typed;
 use serde::Serialize;
@@ -25,6 +26,8 @@ pub struct Expected {
     /// The speed of the first card, if the user has measured it. The other cards keep their ratio to it.
     pub tokens_per_sec: Option<f64>,
     pub cores: u32,
+    /// The founder's limit on [`super::Forecast::daily_traffic`].
+    pub max_daily_traffic: Option<u64>,
 }
 
 /// The computer and the line of each member, in one run.
@@ -34,6 +37,7 @@ pub struct Machine {
     pub ping_ms: f64,
     /// CPU cores, which encode and add contributions.
     pub cores: u32,
+    pub max_daily_traffic: Option<u64>,
     /// The speed of the fastest card, to which `card` and `pace` belong too.
     pub tokens_per_sec: f64,
     #[serde(skip)]
@@ -89,6 +93,7 @@ impl Expected {
         ping_ms: 40.0,
         tokens_per_sec: None,
         cores: 8,
+        max_daily_traffic: None,
     };
 
     /// Reads the run file's `[plan]`.
@@ -114,7 +119,12 @@ impl Expected {
             "ping_ms" => self.ping_ms = ping(text)?,
             "tokens_per_sec" => self.tokens_per_sec = Some(speed(text)?),
             "cores" => self.cores = within(text, 1, 4096)?,
-            _ => return Err("the table has only members, card, line, ping_ms, tokens_per_sec and cores".to_owned()),
+            "max_traffic" => self.max_daily_traffic = daily_bytes(text.parse()?),
+            _ => {
+                return Err(
+                    "the table has only members, card, line, ping_ms, tokens_per_sec, cores and max_traffic".to_owned(),
+                );
+            }
         }
         Ok(())
     }
@@ -135,6 +145,12 @@ impl Expected {
             "The measured speed of the first card.",
         );
         file.add("plan.cores", &self.cores, "They encode and add up the updates.");
+        let traffic = self.max_daily_traffic.map(|bytes| format!("{bytes}/day"));
+        file.add(
+            "plan.max_traffic",
+            &traffic,
+            "The most bytes of updates that a member should send and receive.",
+        );
     }
 
     pub fn machine(&self, plan: &RunPlan) -> Machine {
@@ -153,12 +169,23 @@ impl Expected {
             line: self.line,
             ping_ms: self.ping_ms,
             cores: self.cores,
+            max_daily_traffic: self.max_daily_traffic,
             tokens_per_sec: measured(card).unwrap_or(estimate),
             card,
             pace,
             others,
         }
     }
+}
+
+/// Returns the bytes that a limit allows on each day of its longest period.
+pub fn daily_bytes(limit: TrafficLimit) -> Option<u64> {
+    let days = match limit.period {
+        Period::Day => 1,
+        Period::Week => 7,
+        Period::Month => 31,
+    };
+    limit.bytes.map(|bytes| bytes.div_ceil(days))
 }
 
 /// Reads the tokens that a member trains in a second.

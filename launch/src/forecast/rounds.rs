@@ -1,47 +1,35 @@
 //! Chooses the batch, the steps and the exchange of a round, for `murmur init` and for the advice of `murmur plan`.
 //!
-//! Members should train four fifths of the time. Longer rounds and smaller updates get them there, but each costs loss.
-//! So both have limits, and members rather wait than pass one: see the constants.
+//! Longer rounds and smaller updates let members wait less, but the run then needs more tokens ([`super::efficiency`]).
+//! The chooser takes the rounds with the least time to a loss, within the limits that the constants give.
 //!
 //! A round has the time of the fastest card's steps. Slower cards fill that time with fewer steps.
 
 use anyhow::{Context, Result};
-use coordinatorless::chain::max_members;
 use coordinatorless::chain::members::MAX_MEMBERS;
-use coordinatorless::chain::scale::{FIRST_SIZE, size_for};
-use coordinatorless::config::scale::ScaleConfig;
 use observer::output::count;
-use trainer::codec::{AnyCodec, Codec};
-use trainer::scale::SLICES;
 
-use super::{Exchange, Machine, compute_secs, sparse_k, time};
-use crate::run_file::scale::{EXCHANGE_SHARE, slices_for};
-use crate::run_file::{LARGE_MODEL, RunPlan, choose, codec_of};
+pub use super::efficiency::TOKENS_PER_PARAMETER;
+use super::efficiency::{RunShape, USEFUL_STEPS};
+use super::ways::{SLICES_FROM, Way};
+use super::{Machine, time};
+use crate::run_file::scale::EXCHANGE_SHARE;
+use crate::run_file::{LARGE_MODEL, RunPlan, choose};
 
-/// The usual length of a run (arXiv 2203.15556).
-pub const TOKENS_PER_PARAMETER: u64 = 20;
-/// Members should train for this share of a round.
+/// Members that train for less than this share of a round wait much.
 pub const GOOD_SHARE: f64 = 0.8;
-/// The share for strangers and for mixed cards. Audits, entry tests and deadlines then leave them [`GOOD_SHARE`].
-const CROWD_SHARE: f64 = 0.95;
 /// The slowest card should take so many steps, since it loses half a step at the deadline.
 const SLOW_STEPS: u64 = 8;
-/// With k = 32, SparseLoCo's loss was 3% above that with 128 (arXiv 2508.15706).
-pub const LEAST_K: usize = 64;
-/// The values of k that a fast line may get. Beyond a quarter of a chunk, further signs add nothing.
-const LARGER_K: [usize; 2] = [512, 1024];
-/// The tokens to a loss fall as this power of the bytes for each token (`launch/lab/results/learning.md`).
-const GAIN_OF_BYTES: f64 = 0.15;
+/// A lying summer steers its slices until it is caught, so slices must bring the model this many times as soon.
+const LEAST_GAIN_OF_SLICES: f64 = 1.05;
+/// Twice the members gain little if they bring the model less than this many times as soon.
+const LEAST_GAIN_OF_MEMBERS: f64 = 1.25;
 /// Audits of longer rounds see too little.
 pub const MOST_STEPS: u64 = 60;
 /// The steps of a usual round, of one in a short run, and of one in a run that is too short for that.
 const STEPS: [u64; 3] = [30, 15, 5];
-/// A small, new model learns no more in rounds of fewer steps, because the optimizer starts afresh in each.
-const USEFUL_STEPS: u64 = 10;
 /// The fewest steps of a round with adapters. Their updates are small, and a short run learns more in more rounds.
 pub const FEWEST_LORA_STEPS: u64 = 2;
-/// From this many members on, sums by slice need less traffic than whole updates with [`LEAST_K`].
-const SLICES_FROM: usize = 13;
 /// A run that ends within this many seconds keeps its largest updates, even if members wait for them.
 pub const SHORT_RUN: f64 = 3600.0;
 /// Rounds may take at least this many seconds, so that a short delay costs no member its work.
@@ -83,23 +71,6 @@ pub struct Work {
     pub steps: u64,
 }
 
-/// A way to exchange the updates.
-#[derive(Clone, Copy, Debug)]
-pub struct Way {
-    /// `training.compression.k`, if the codec is sparse.
-    pub k: Option<usize>,
-    /// `training.scale.slices_from`, if the members sum by slice.
-    pub slices_from: Option<usize>,
-    /// The size of the longest update.
-    bytes: u64,
-    /// The time of a round in which members do not train.
-    idle_secs: f64,
-    /// The part of that time until an update has reached the members that add it up.
-    delivery_secs: f64,
-    /// With a lower `training.scale.exchange_secs`, the run would lower k.
-    exchange_secs: f64,
-}
-
 #[derive(Clone, Copy, Debug)]
 pub struct Rounds {
     pub work: Work,
@@ -110,6 +81,7 @@ pub struct Rounds {
     pub busy_secs: f64,
     /// `timing.train_secs`. A round ends sooner if all steps are done.
     pub train_secs: f64,
+    shape: RunShape,
 }
 
 impl Rounds {
@@ -126,10 +98,14 @@ impl Rounds {
         self.count as f64 * (1.1 * self.busy_secs + self.way.idle_secs)
     }
 
-    /// Returns the time to a loss, up to a factor that is equal for all rounds with the same batch.
-    fn time_to_loss(&self) -> f64 {
-        let step_secs = self.run_secs() / (self.count * self.work.steps) as f64;
-        step_secs * (self.way.bytes as f64 / self.work.steps.max(USEFUL_STEPS) as f64).powf(-GAIN_OF_BYTES)
+    /// Returns the seconds in which the members teach a model as much as one token does on one computer.
+    pub fn time_to_loss(&self) -> f64 {
+        self.run_secs() / (self.count as f64 * self.shape.round_tokens) * self.shape.token_factor()
+    }
+
+    /// See [`super::Forecast::daily_traffic`].
+    pub fn daily_traffic(&self) -> u64 {
+        self.way.exchange.daily_traffic(self.round_secs())
     }
 
     /// Returns the warm-up of a new model in a run of this many tokens: 2%, or five rounds if that is more, up to a tenth.
@@ -215,10 +191,6 @@ impl<'a> Sizing<'a> {
         fewest_rounds(self.plan).max(OPEN_ROUNDS * u64::from(self.plan.is_open && self.is_crowd()))
     }
 
-    fn wanted_share(&self) -> f64 {
-        if self.is_crowd() { CROWD_SHARE } else { GOOD_SHARE }
-    }
-
     /// Returns whether the run has many members, who are strangers or have mixed cards.
     fn is_crowd(&self) -> bool {
         self.members > FEW_STRANGERS && (self.plan.is_open || self.machine.kinds().len() > 1)
@@ -230,50 +202,24 @@ impl<'a> Sizing<'a> {
             / self.plan.architecture().flops_per_token_at(self.plan.training.seq_len) as f64
     }
 
-    /// Returns the rounds with at least this work that keep members busy at the least cost in loss. If no rounds within
-    /// the limits do, returns those in which members wait least.
+    /// Returns the rounds with at least this batch that reach a loss soonest. If all exceed the members' limit on traffic,
+    /// returns those with the least traffic.
     ///
     /// # Errors
     /// The codec refuses the model (exit code 2).
-    pub fn fit(&self, least: Work) -> Result<Rounds> {
+    pub fn soonest(&self, least: Work) -> Result<Rounds> {
         let all = self.candidates(least)?;
-        let good = all.iter().find(|one| one.training_share() >= self.wanted_share());
-        let short = all.first().filter(|one| one.run_secs() < SHORT_RUN);
-        let fastest = all.iter().min_by(|a, b| a.run_secs().total_cmp(&b.run_secs()));
-        short
-            .or(good)
-            .or(fastest)
-            .copied()
+        let planned_k = self.plan.training.compression.k;
+        let is_reduced = |way: &Way| way.sum_k.is_some() || way.k.is_some_and(|k| k < planned_k);
+        let is_short = all
+            .iter()
+            .any(|one| !is_reduced(&one.way) && one.run_secs() < SHORT_RUN);
+        let most_traffic = self.machine.max_daily_traffic.unwrap_or(u64::MAX);
+        let objections = |one: &Rounds| (one.daily_traffic().max(most_traffic), is_short && is_reduced(&one.way));
+        let cost = |one: &Rounds| one.time_to_loss() * one.way.sum_k.map_or(1.0, |_| LEAST_GAIN_OF_SLICES);
+        all.into_iter()
+            .min_by(|a, b| objections(a).cmp(&objections(b)).then(cost(a).total_cmp(&cost(b))))
             .context("the updates of this many members fit into no record")
-    }
-
-    /// Takes larger updates, and rounds of 10 or 15 steps, as far as that brings the model sooner.
-    ///
-    /// # Errors
-    /// See [`Self::fit`].
-    pub fn soonest(&self, rounds: Rounds) -> Result<Rounds> {
-        let ([_, short, _], mut best) = (STEPS, rounds);
-        if self.is_crowd() || rounds.way.slices_from.is_some() {
-            return Ok(best);
-        }
-        let least_share = GOOD_SHARE.min(rounds.training_share());
-        let least_count = if self.plan.is_open {
-            OPEN_ROUNDS
-        } else {
-            FEW_SHORT_ROUNDS
-        };
-        for way in [vec![rounds.way], self.whole_ways(LARGER_K)?].concat() {
-            for steps in [rounds.work.steps, rounds.work.steps.max(USEFUL_STEPS), short] {
-                let work = Work { steps, ..rounds.work };
-                let other = self.rounds_of(work, way);
-                let suits_all = self.for_slowest(work).steps == steps && other.training_share() >= least_share;
-                let keeps_rounds = steps <= rounds.work.steps || other.count >= least_count;
-                if suits_all && keeps_rounds && other.time_to_loss() < best.time_to_loss() {
-                    best = other;
-                }
-            }
-        }
-        Ok(best)
     }
 
     /// Returns the plan with the settings that give it these rounds.
@@ -303,21 +249,24 @@ impl<'a> Sizing<'a> {
             }
         }
         let Some(k) = rounds.way.k else { return plan };
-        let (of_k, of_slices) = match rounds.way.slices_from {
-            Some(_) => (
-                "64 once members sum by slice",
-                "Whole updates would need a k below 64. So from this many members on, a few sum each slice for all. A liar steers its slices until it is caught.",
-            ),
-            None => (
-                "as many as suit the members' lines",
-                "Every member checks and adds all updates itself, which is safest.",
-            ),
+        let of_slices = match rounds.way.sum_k {
+            Some(_) => {
+                "From this many members on, a few sum each slice for all, which saves traffic. A liar steers its slices until it is caught."
+            }
+            None => "Every member checks and adds all updates itself, which is safest.",
         };
+        let most_k = rounds.way.sum_k.map_or(k, |_| k.max(plan.training.compression.k));
         let mbit = self.machine.line.setting() as f64;
         choose! { plan:
-            training.compression.k = k, format!("Values sent of each 4,096: {of_k}.");
+            training.compression.k = most_k, "Values sent of each 4,096: as many as suit the members' lines.";
             training.scale.line_mbit = mbit, "If more members come, k falls to fit this upload.";
-            training.scale.slices_from = rounds.way.slices_from.unwrap_or(0) as u64, of_slices;
+            training.scale.slices_from = rounds.way.sum_k.map_or(0, |_| SLICES_FROM as u64), of_slices;
+        }
+        if let Some(sum_k) = rounds.way.sum_k {
+            choose! { plan:
+                training.scale.slice_k = k as u64, "Values sent of each 4,096 once members sum by slice.";
+                training.scale.sum_k = sum_k as u64, "Values of each 4,096 in the sum of a slice.";
+            }
         }
         plan
     }
@@ -325,7 +274,7 @@ impl<'a> Sizing<'a> {
     /// Returns the most members that can train four fifths of the time within the limits.
     ///
     /// # Errors
-    /// See [`Self::fit`].
+    /// See [`Self::soonest`].
     pub fn useful_members(&self) -> Result<usize> {
         let (mut useful, mut too_many) = (1, MAX_MEMBERS + 1);
         while too_many - useful > 1 {
@@ -340,46 +289,103 @@ impl<'a> Sizing<'a> {
         Ok(useful)
     }
 
-    /// Lists rounds in the order of their cost: k falls first, then the batch doubles, then members sum by slice.
-    fn candidates(&self, least: Work) -> Result<Vec<Rounds>> {
-        let planned = self.plan.training.compression.k.max(LEAST_K);
-        let smaller = [192, 128, 96, LEAST_K].into_iter().filter(|k| *k < planned);
-        let (whole, suitable) = (
-            self.whole_ways([planned].into_iter().chain(smaller))?,
-            self.suitable_sequences(),
-        );
-        let first = whole.iter().map(|way| self.stretched(least, *way, suitable));
-        let last = whole.last().copied().into_iter().chain(self.sliced_way()?);
-        Ok(first
-            .chain(last.map(|way| self.stretched(least, way, 2 * suitable)))
-            .collect())
+    /// Returns the power of two beyond which further members hardly bring the model sooner.
+    ///
+    /// # Errors
+    /// See [`Self::soonest`].
+    pub fn saturating_members(&self) -> Result<usize> {
+        let time_with = |members| {
+            let sizing = Self { members, ..*self };
+            sizing.soonest(sizing.usual_work()).map(|rounds| rounds.time_to_loss())
+        };
+        let mut members = 1;
+        let mut secs = time_with(members)?;
+        while 2 * members <= MAX_MEMBERS
+            && let Ok(doubled) = time_with(2 * members)
+            && doubled * LEAST_GAIN_OF_MEMBERS <= secs
+        {
+            members *= 2;
+            secs = doubled;
+        }
+        Ok(members)
     }
 
-    /// Lengthens a round until members wait little: first by steps, which cost less loss, then by the batch.
-    fn stretched(&self, least: Work, way: Way, most_sequences: u64) -> Rounds {
-        let (pace, seq_len) = (self.machine.pace, self.plan.training.seq_len as u64);
+    fn candidates(&self, least: Work) -> Result<Vec<Rounds>> {
+        let works = self.works(least);
+        let mut all = Vec::new();
+        for way in Way::all(self.plan, self.machine, self.members)? {
+            all.extend(works.iter().map(|work| self.rounds_of(*work, way)));
+        }
+        Ok(all)
+    }
+
+    /// Lists the work that a round may have. Rounds grow first by steps, which cost less loss, and then by the batch.
+    fn works(&self, least: Work) -> Vec<Work> {
+        let [_, short, _] = STEPS;
         let least = self.for_slowest(least);
-        let wanted = way.idle_secs * self.wanted_share() / (1.0 - self.wanted_share());
-        let needed = (wanted / self.most_steps as f64 - pace.muon_secs) / pace.token_secs / seq_len as f64;
-        let needed = (needed.ceil() as u64)
-            .min(self.room().div_ceil(self.most_steps))
-            .next_multiple_of(self.micro_batch);
-        let sequences = self.whole_batch(needed.min(most_sequences)).max(least.sequences);
-        let step_secs = pace.step_secs(sequences * seq_len);
-        let most = self.most_steps.min(self.room() / sequences);
-        let steps = ((wanted / step_secs).ceil() as u64).min(most).max(least.steps);
-        self.rounds_of(Work { sequences, steps }, way)
+        let longest = |sequences: u64| Work {
+            sequences,
+            steps: self.most_steps.min(self.room() / sequences).max(1),
+        };
+        let is_allowed = |work: &Work| {
+            let keeps_rounds = work.steps <= least.steps.max(longest(work.sequences).steps);
+            self.for_slowest(*work).steps == work.steps && (keeps_rounds || self.has_enough_short_rounds(*work))
+        };
+        let steps = [
+            least.steps.max(USEFUL_STEPS),
+            longest(least.sequences).steps.max(least.steps),
+        ];
+        let steps = steps.into_iter().chain((short..self.most_steps).step_by(5));
+        let mut works = vec![least];
+        works.extend(steps.map(|steps| Work { steps, ..least }).filter(is_allowed));
+
+        let filling = self.room().div_ceil(self.most_steps).next_multiple_of(self.micro_batch);
+        let largest = self.whole_batch(filling.min(2 * self.suitable_sequences()));
+        let mut sequences = least.sequences;
+        while sequences < largest {
+            sequences = largest.min(sequences + self.whole_batch(sequences / 8));
+            works.push(longest(sequences));
+        }
+        works
+    }
+
+    /// Returns whether this work leaves a small, new model its [`FEW_SHORT_ROUNDS`].
+    fn has_enough_short_rounds(&self, work: Work) -> bool {
+        let least = if self.plan.is_open {
+            OPEN_ROUNDS
+        } else {
+            FEW_SHORT_ROUNDS
+        };
+        let is_short = work.steps <= self.most_steps && few_rounds(self.plan, work.steps) == FEW_SHORT_ROUNDS;
+        is_short && self.tokens.div_ceil(self.round_tokens(work)) >= least
+    }
+
+    fn round_tokens(&self, work: Work) -> u64 {
+        let batches = ((self.members as u64 * work.steps) as f64 * self.machine.mean_speed()).ceil() as u64;
+        batches * work.sequences * self.plan.training.seq_len as u64
     }
 
     fn rounds_of(&self, work: Work, way: Way) -> Rounds {
-        let (steps, tokens) = (work.steps, work.sequences * self.plan.training.seq_len as u64);
-        let batches = ((self.members as u64 * steps) as f64 * self.machine.mean_speed()).ceil() as u64;
+        let step_secs = self
+            .machine
+            .pace
+            .step_secs(work.sequences * self.plan.training.seq_len as u64);
         Rounds {
             work,
             way,
-            count: self.tokens.div_ceil(batches * tokens),
-            busy_secs: steps as f64 * self.machine.pace.step_secs(tokens),
+            count: self.tokens.div_ceil(self.round_tokens(work)),
+            busy_secs: work.steps as f64 * step_secs,
             train_secs: self.train_secs(work, way),
+            shape: RunShape {
+                members: self.members,
+                params: self.plan.param_count(),
+                tokens: self.tokens,
+                is_fine_tuning: self.plan.fine_tuning.is_some(),
+                round_tokens: self.round_tokens(work) as f64,
+                steps: work.steps,
+                bytes_per_param: way.bytes_per_param,
+                sum_noise: way.sum_noise,
+            },
         }
     }
 
@@ -444,62 +450,5 @@ impl<'a> Sizing<'a> {
 
     fn whole_batch(&self, sequences: u64) -> u64 {
         (sequences / self.micro_batch).max(1) * self.micro_batch
-    }
-
-    fn codec(&self, k: usize) -> Result<AnyCodec> {
-        let mut training = self.plan.training.clone();
-        training.compression.k = k.min(training.compression.chunk);
-        codec_of(&self.plan.architecture(), &training)
-    }
-
-    /// Lists the ways in which every member gets every update, with each k that fits a record.
-    fn whole_ways(&self, each_k: impl IntoIterator<Item = usize>) -> Result<Vec<Way>> {
-        let (size, mut ways) = (size_for(self.members as u64), Vec::new());
-        for k in each_k {
-            let codec = self.codec(k)?;
-            let fitted = if size > FIRST_SIZE && sparse_k(&codec).is_some() {
-                (size - 1) * codec.max_total_bytes()
-            } else {
-                0
-            };
-            ways.extend((self.members <= max_members(codec.max_total_bytes())).then(|| Way {
-                exchange_secs: fitted as f64 / (self.machine.line.setting() as f64 * 125_000.0),
-                ..self.way(&codec, None)
-            }));
-        }
-        Ok(ways)
-    }
-
-    fn sliced_way(&self) -> Result<Option<Way>> {
-        let (planned, mut scale) = (
-            self.codec(self.plan.training.compression.k.max(LEAST_K))?,
-            ScaleConfig::default(),
-        );
-        (scale.line_mbit, scale.slices) = (self.machine.line.slower_mbit(), SLICES as u64);
-        let slices = slices_for(&planned, &scale, size_for(self.members as u64), 1);
-        Ok(slices
-            .filter(|slices| self.members >= SLICES_FROM && slices.whole().k() >= LEAST_K)
-            .map(|slices| {
-                let sums = (SLICES, slices.sums().iter().map(Codec::max_total_bytes).sum());
-                Way {
-                    k: sparse_k(&planned),
-                    ..self.way(&AnyCodec::Sparse(slices.whole().clone()), Some(sums))
-                }
-            }))
-    }
-
-    /// Takes the longest contribution, so that a run is no slower than planned.
-    fn way(&self, codec: &AnyCodec, sums: Option<(usize, u64)>) -> Way {
-        let bytes = codec.max_total_bytes();
-        let exchange = Exchange::of(self.members, bytes, sums);
-        let compute_secs = compute_secs(codec, self.members, bytes, sums) / f64::from(self.machine.cores);
-        Way {
-            k: sparse_k(codec),
-            slices_from: sums.map(|_| SLICES_FROM),
-            bytes,
-            idle_secs: exchange.secs(self.machine) + compute_secs,
-            delivery_secs: exchange.delivery_secs(self.machine) + compute_secs,
-            exchange_secs: 0.0,
-        }
     }
 }

@@ -22,6 +22,7 @@ fn machine(line: &str, tokens_per_sec: f64) -> Machine {
         ping_ms: 75.0,
         pace: Pace::measured(tokens_per_sec),
         cores: 8,
+        max_daily_traffic: None,
         tokens_per_sec,
         card: Card::CPU,
         others: Vec::new(),
@@ -148,7 +149,7 @@ fn warnings_name_what_would_spoil_a_run() {
 }
 
 #[test]
-fn longer_rounds_reach_their_aim_whatever_the_run_file_has_fixed() {
+fn advice_brings_the_model_sooner_whatever_the_run_file_has_fixed() {
     for sets in [
         &[][..],
         &["timing.collect_secs=75", "membership.max_quota=10"],
@@ -158,9 +159,10 @@ fn longer_rounds_reach_their_aim_whatever_the_run_file_has_fixed() {
     ] {
         let (base, _, advice) = advised(LARGE, sets, 64, machine("100/20", 3000.0));
         let Advice { settings, forecast, .. } = &advice[0];
+        let days_to_loss = |of: &Forecast| of.days.unwrap() * of.token_factor.unwrap();
         assert!(
-            base.training_share < 0.5 && forecast.training_share > 0.8,
-            "{sets:?}: {advice:?}"
+            base.training_share < 0.5 && days_to_loss(forecast) < 0.7 * days_to_loss(&base),
+            "{sets:?}: {base:?}, {advice:?}"
         );
         let changes: Vec<String> = settings.iter().map(|(key, value)| format!("{key}={value}")).collect();
         let (variants, plan) = load(LARGE, sets);
@@ -179,7 +181,7 @@ fn advice_leaves_a_run_enough_rounds_and_a_good_run_alone() {
     );
     assert!(advice[0].settings.contains_key("timing.train_secs"), "{advice:?}");
     assert!((200..220).contains(&advice[0].forecast.rounds.unwrap()), "{advice:?}");
-    assert_eq!(advice[0].forecast.k, Some(64), "members rather wait than send less");
+    assert_eq!(advice[0].forecast.k, Some(96), "members rather wait than send less");
     let (.., advice) = advised(LARGE, &[], 2, machine("1G", 3000.0));
     assert!(advice.is_empty(), "{advice:?}");
 }
@@ -200,12 +202,12 @@ fn members_sum_by_slice_only_if_whole_updates_keep_them_waiting() {
     let (_, plan) = load(LARGE, &[]);
     let fitted = |tokens_per_sec| {
         let machine = machine("100/20", tokens_per_sec);
-        let sizing = Sizing::new(&plan, &machine, 128, 128_000_000_000);
-        sizing.fit(sizing.usual_work()).unwrap()
+        let sizing = Sizing::new(&plan, &machine, 32, 128_000_000_000);
+        sizing.soonest(sizing.usual_work()).unwrap()
     };
     let (sliced, slow) = (fitted(30_000.0), fitted(100.0));
-    assert!(sliced.way.slices_from.is_some(), "{sliced:?}");
-    assert_eq!(slow.way.slices_from, None);
+    assert!(sliced.way.sum_k.is_some(), "{sliced:?}");
+    assert_eq!(slow.way.sum_k, None);
 }
 
 /// Plays two rounds of a run in the simulator, which gets the size of a contribution and the times of computing.
@@ -297,4 +299,31 @@ fn the_length_is_told_for_the_members_of_the_run_file() {
     ] {
         assert!(told(sets).contains(words), "{}", told(sets));
     }
+}
+
+#[test]
+fn the_largest_runs_sum_by_slice_too() {
+    let (_, plan) = load(LARGE, &[]);
+    let machine = machine("100/20", 30_000.0);
+    for members in [256, 257, 1024] {
+        let sizing = Sizing::new(&plan, &machine, members, 500_000_000_000);
+        assert!(
+            sizing.soonest(sizing.usual_work()).unwrap().way.sum_k.is_some(),
+            "{members}"
+        );
+    }
+}
+
+#[test]
+fn one_computer_needs_fewer_tokens_for_the_loss_of_a_team() {
+    let [one, few, many] = [1, 4, 64].map(|members| advised(LARGE, &[], members, machine("1G", 3000.0)).0);
+    assert_eq!(one.days_alone_to_loss, one.days_alone.map(|days| [days; 2]));
+    assert_eq!(many.days_alone, one.days_alone, "this field compares equal tokens");
+    assert!(Some(1.0) < few.token_factor && few.token_factor < many.token_factor);
+    let [shortest, longest] = many.days_alone_to_loss.unwrap();
+    assert!((shortest..longest).contains(&(many.days_alone.unwrap() / many.token_factor.unwrap())));
+    assert_eq!(
+        [[3.0, 12.0], [1.0, 3.0]].map(range_of_days),
+        ["3.0 to 12 days", "24 hours to 3.0 days"]
+    );
 }

@@ -160,11 +160,32 @@ mod tests {
             "compression.algorithm = 'int8'",
             "scale.sum_bytes = 9",
             "scale.slices = 0",
+            "scale.sum_k = 2049",
         ] {
             let file = format!("[training]\nscale.slices_from = 1\n{wrong}");
             let error = RunPlan::parse(&file, &[], Path::new(".")).err().unwrap();
             assert!(error.to_string().contains("training.scale"), "{error}");
         }
+    }
+
+    #[test]
+    fn a_run_file_names_both_k_of_its_slices() {
+        let both = |scale: &str, members| {
+            let slices = settings(&format!("[training.scale]\nslices_from = 1\n{scale}"), members)
+                .slices
+                .unwrap();
+            assert!(
+                slices.pieces()[0].max_total_bytes() <= slices.max_sum_bytes(),
+                "{scale}"
+            );
+            (slices.whole().k(), slices.sums()[0].k())
+        };
+        assert_eq!(both("", 32), (64, 1024));
+        assert_eq!(both("slice_k = 192\nsum_k = 2048", 256), (192, 2048));
+        assert_eq!(both("slice_k = 192\nsum_k = 2048", 1024), (48, 2048));
+        assert_eq!(both("slice_k = 999", 32), (256, 1024));
+        assert_eq!(both("slice_k = 256\nsum_k = 32", 32), (32, 32));
+        assert!(RunPlan::parse("protocol = 18\ntraining.scale.sum_k = 2048", &[], Path::new(".")).is_err());
     }
 
     #[test]

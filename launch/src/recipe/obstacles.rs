@@ -13,6 +13,7 @@ use crate::forecast::{Expected, Forecast, Line, ends, time};
 use crate::run_file::two_digits;
 
 const DAY: f64 = 86_400.0;
+const GIGABYTE: u64 = 1_000_000_000;
 /// The most seconds for sending the model to a newcomer, for a round, and for a run.
 const LONGEST_JOIN: f64 = DAY / 2.0;
 const LONGEST_ROUND: f64 = DAY;
@@ -85,6 +86,15 @@ impl Recipe {
                 time(slowest_step),
                 time(rounds.busy_secs)
             )
+        } else if let Some(limit) = machine
+            .max_daily_traffic
+            .filter(|limit| rounds.daily_traffic() > *limit)
+        {
+            format!(
+                "a member's updates take at least {} a day, and --max-traffic allows {}",
+                Bytes(rounds.daily_traffic()),
+                Bytes(limit)
+            )
         } else if rounds.run_secs() > LONGEST_RUN {
             format!(
                 "it takes {} if each member has {}",
@@ -105,7 +115,7 @@ impl Recipe {
     }
 
     /// Lists the changes of each option, the nearest first.
-    fn changes(&self) -> [Vec<Change>; 6] {
+    fn changes(&self) -> [Vec<Change>; 7] {
         let wish = &self.wish;
         let with = |option: String, change: &dyn Fn(&mut Wish)| {
             let mut changed = wish.clone();
@@ -158,7 +168,14 @@ impl Recipe {
         let lora = (!is_preset).then(|| with("--lora".to_owned(), &|wish| wish.lora = true));
         // A smaller model does not make up for a short text.
         models.retain(|_| most == self.tokens());
+        let traffic = wish.expected.max_daily_traffic.map(|_| {
+            let gigabytes = self.rounds.daily_traffic().div_ceil(GIGABYTE);
+            with(format!("--max-traffic {gigabytes}GB/day"), &|wish| {
+                wish.expected.max_daily_traffic = Some(gigabytes * GIGABYTE)
+            })
+        });
         [
+            Vec::from_iter(traffic),
             tokens.collect(),
             lines.into(),
             members.into(),

@@ -188,6 +188,13 @@ impl RunPlan {
             return Ok(());
         };
         let mut scale = self.scale;
+        let half = self.training.compression.chunk as u64 / 2;
+        if scale.sum_k > half {
+            return Err(usage(format!(
+                "training.scale.sum_k = {}: more than half of a chunk's values make a sum no better; use at most {half}",
+                scale.sum_k
+            )));
+        }
         let is_asked = scale.slices_from > 0 || scale.slices > 0;
         let is_large = scale.line_mbit > 0.0 && codec.blocks() >= FEWEST_BLOCKS;
         if !is_asked && !is_large {

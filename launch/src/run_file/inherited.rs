@@ -124,6 +124,9 @@ impl Inherited {
             // These two follow from the successor's model.
             scale.retain(|key, _| key != "slices" && key != "sum_bytes");
             scale.retain(|key, _| !is_too_new(&format!("training.scale.{key}"), protocol));
+            if self.changes(training, "compression.chunk") {
+                scale.retain(|key, _| key != "slice_k" && key != "sum_k");
+            }
             if UNDER_FIRST_MOMENTUM
                 .iter()
                 .any(|setting| self.changes(training, setting))

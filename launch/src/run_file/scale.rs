@@ -7,6 +7,8 @@ use trainer::scale::{sliced_k, sum_k};
 
 /// Without `exchange_secs`, the exchange of a round may take this share of `timing.train_secs`.
 pub const EXCHANGE_SHARE: f64 = 0.2;
+/// A summer fetches its slice from all members, so beyond this many, k falls in proportion.
+const FULL_K_MEMBERS: u64 = 256;
 
 /// Returns the bytes that a member may send in a round, if k follows its line.
 pub fn line_bytes(scale: &ScaleConfig, timing: &TimingConfig) -> Option<u64> {
@@ -23,17 +25,16 @@ pub fn line_bytes(scale: &ScaleConfig, timing: &TimingConfig) -> Option<u64> {
 /// `planned` one. Returns `None` if the codec is not sparse, or the model has too few chunks.
 pub fn slices_for(planned: &AnyCodec, scale: &ScaleConfig, size: u64, round: u64) -> Option<Slices> {
     let AnyCodec::Sparse(codec) = planned else { return None };
-    let most = match scale.line_mbit > 0.0 {
-        true => sliced_k(codec.chunk(), size),
-        false => sum_k(codec.chunk()),
+    let of_sums = match scale.sum_k {
+        0 => sum_k(codec.chunk()),
+        named => named as usize,
     };
-    let with = |k| {
-        Slices::new(
-            &codec.with(k, codec.rotation()),
-            scale.slices as usize,
-            sum_k(codec.chunk()),
-            round,
-        )
+    let most = match scale.slice_k {
+        0 if scale.line_mbit > 0.0 => sliced_k(codec.chunk(), size),
+        0 => sum_k(codec.chunk()),
+        named => (named * FULL_K_MEMBERS / size.max(FULL_K_MEMBERS)).max(1) as usize,
     };
-    (1..=most.min(codec.k())).rev().find_map(with)
+    let with = |k| Slices::new(&codec.with(k, codec.rotation()), scale.slices as usize, of_sums, round);
+    // Peers refuse a piece that is longer than the longest sum.
+    (1..=most.min(codec.k()).min(of_sums)).rev().find_map(with)
 }

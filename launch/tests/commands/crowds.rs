@@ -69,6 +69,20 @@ fn a_slow_line_keeps_its_k_and_an_unplanned_slow_card_delays_no_round() {
     );
 }
 
+#[test]
+fn the_public_run_uses_its_lines_unless_the_founder_limits_the_traffic() {
+    let options = format!("--model 360m --tokens 100B --members 32 --open {MIXED}");
+    let free = planned(&options, "--max-traffic 20GB/day");
+    let both_k = ["training.scale.slice_k", "training.scale.sum_k"].map(|key| setting(&free, key));
+    assert_eq!((both_k, figure(&free, "k")), ([256.0, 2048.0], 256.0));
+    assert!(free["warnings"].to_string().contains("more than the limit"), "{free}");
+
+    let limited = planned(&format!("{options} --max-traffic 140GB/week"), "");
+    assert!((15e9..=20e9).contains(&figure(&limited, "daily_traffic")), "{limited}");
+    assert!(figure(&limited, "token_factor") > figure(&free, "token_factor"));
+    assert!(limited["traffic_limit"]["slowdown"].as_f64() > Some(1.05), "{limited}");
+}
+
 /// Returns the plan's run with all times divided by `haste`.
 fn scenario(plan: &Value, rounds: u64, haste: f64) -> (Conditions, Scenario) {
     let (mut conditions, mut scenario, mut lines) = (Conditions::default(), Scenario::default(), Lines::default());
@@ -78,7 +92,8 @@ fn scenario(plan: &Value, rounds: u64, haste: f64) -> (Conditions, Scenario) {
     lines.contribution_bytes = figure(plan, "contribution_bytes") as u64;
     lines.apply_secs = figure(plan, "compute_secs") / PEERS as f64 / haste;
     (conditions.protocol, conditions.open, conditions.sampled) = (coordinatorless::config::PROTOCOL, true, true);
-    (conditions.lines, conditions.machines) = (Some(lines), Some(Default::default()));
+    conditions.lines = Some(lines);
+    conditions.machines.insert(Default::default()).take_turns = true;
     let scale = conditions.scale.insert(Default::default());
     scale.member_batches = whole("training.scale.member_batches");
     if let Some(slices) = slices {
@@ -108,14 +123,6 @@ fn scenario(plan: &Value, rounds: u64, haste: f64) -> (Conditions, Scenario) {
         kind: FaultKind::Join,
         ..Fault::default()
     });
-    // The simulator demands that every peer delivers within ten rounds of a fault, but an auditor may be busy for longer. These
-    // entries change no link, and only restart that count.
-    let restarts = (1..rounds / 7).map(|at| Fault {
-        at_secs: at as f64 * 8.0 * TRAIN_SECS,
-        kind: FaultKind::Heal,
-        ..Fault::default()
-    });
-    scenario.faults.extend(restarts);
     (conditions, scenario)
 }
 

@@ -39,7 +39,7 @@ pub(super) fn huge_text(home: &Path) {
 }
 
 #[test]
-fn large_runs_keep_their_cards_busy_with_enough_rounds_and_large_enough_updates() {
+fn large_runs_get_rounds_and_updates_that_plan_cannot_better() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     huge_text(home);
@@ -52,9 +52,11 @@ fn large_runs_keep_their_cards_busy_with_enough_rounds_and_large_enough_updates(
             );
             assert!(file["model"]["family"] == "qwen3" && file["model"]["vocab_size"] == 50_304);
             let plan = report(home, &format!("plan init.toml {machines}"));
-            let [share, rounds, k] =
-                ["training_share", "rounds", "k"].map(|key| plan["forecasts"][0][key].as_f64().unwrap());
-            assert!(share >= 0.8 && rounds >= 200.0 && k >= 64.0, "{plan}");
+            let [rounds, k] = ["rounds", "k"].map(|key| plan["forecasts"][0][key].as_f64().unwrap());
+            assert!(rounds >= 200.0 && k >= 64.0, "{plan}");
+            for advice in plan["advice"].as_array().unwrap() {
+                assert!(advice["settings"]["timing.train_secs"].is_null(), "{advice}");
+            }
             let is_sliced = file["training"]["scale"]["slices_from"] != 0;
             assert_eq!(is_sliced, plan["forecasts"][0]["slices"].is_u64(), "{plan}");
             assert!(members == 32 || is_sliced == (members == 128), "{file}");
@@ -150,7 +152,7 @@ fn a_small_new_model_uses_the_spare_time_of_its_line() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     text(home);
-    for (line, k) in [(100.0, 1024), (0.2, 256)] {
+    for (line, k) in [(100.0, 1024), (0.2, 512)] {
         let machines = format!("--card cpu --tokens-per-sec 200 --line {line}");
         let file = init(
             home,
@@ -159,7 +161,7 @@ fn a_small_new_model_uses_the_spare_time_of_its_line() {
         assert_eq!(file["training"]["compression"]["k"], k);
         let forecast = &report(home, "plan init.toml --members 4")["forecasts"][0];
         assert!(
-            forecast["k"] == k && (forecast["training_share"].as_f64() >= Some(0.8)) == (k > 256),
+            forecast["k"] == k && (forecast["training_share"].as_f64() >= Some(0.8)) == (k == 1024),
             "{forecast}"
         );
     }
@@ -173,6 +175,11 @@ fn a_run_that_cannot_work_is_refused_with_the_nearest_that_can() {
     for (options, wrong, cause) in [
         ("--model 8b --text huge --card h100", "--line 2", "to one newcomer"),
         ("--model 135m --text huge", "--card h100,cpu", "the slowest card"),
+        (
+            "--model 135m --text huge --card 4090",
+            "--max-traffic 1MB/day",
+            "--max-traffic allows",
+        ),
         ("--model 1m --text text.txt", "--tokens 1B", "more than 4 epochs"),
     ] {
         let output = murmur(home, &Vec::from_iter(format!("init {options} {wrong}").split(' ')));

@@ -27,6 +27,12 @@ class Failure(Exception):
     """The program has done something that ends the story."""
 
 
+def build_library(folder: Path) -> Path:
+    source, library = Path(__file__).with_name("home_computer.c"), folder / "home_computer.so"
+    subprocess.run([os.environ.get("CC", "cc"), "-O2", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
+    return library
+
+
 class Computer:
     def __init__(self, hosts: Hosts, number: int, member: Member, program: Path, library: Path) -> None:
         self.hosts, self.number, self.member, self.program, self.library = hosts, number, member, program, library
@@ -77,7 +83,8 @@ class Computer:
 
     def start(self, *words: str) -> None:
         """Starts the peer. It remembers the options of its first start."""
-        slow = [f"STEP_MS={STEP_SECS[self.member.steps] * 1000:.0f}", f"SLEPT_FILE={self.slept_file}"]
+        step_secs = self.member.step_secs or STEP_SECS[self.member.steps]
+        slow = [f"STEP_MS={step_secs * 1000:.0f}", f"SLEPT_FILE={self.slept_file}"]
         peer = ["env", f"LD_PRELOAD={self.library}", *slow, str(self.program), *words, "--dir", self.name, "--log", LOG]
         with self.log.open("a") as log:
             self.process = self.hosts.spawn([*self.hosts.inside(self.number), *peer], log, self.environment)

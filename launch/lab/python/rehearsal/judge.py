@@ -1,6 +1,6 @@
 """Judges a finished run by what its users see.
 
-Work is counted in steps, and a step is worth one point. A computer's work is what its own terminal shows: the steps of
+Work is counted in steps, and a step is usually worth one point. A computer's work is what its own terminal shows: the steps of
 the rounds that it finished, and those that it replayed as an auditor. Entry tests are no work. The multiplier for long
 membership adds less than 0.3% in a run this short.
 """
@@ -199,14 +199,14 @@ def differences(what: str, values: dict[str, object]) -> list[str]:
     return [f"the peers end with different {what}: {values}"] if len(set(map(str, values.values()))) > 1 else []
 
 
-def judge(computers: list[Computer]) -> tuple[list[str], list[Account], float]:
+def judge(computers: list[Computer], steps_per_point: int = 1) -> tuple[list[str], list[Account], float]:
     """Returns the problems, the members' accounts, and the largest deviation of a share."""
     if not (finished := [computer for computer in computers if computer.has_finished()]):
         raise Failure("no peer has seen the end of the run")
     payouts = {one.name: {row["id"]: row["points"] for row in one.report("payout")["members"]} for one in finished}
     points = payouts[finished[0].name]
     joined = [computer for computer in computers if computer.events]
-    accounts = [account(one, points.get(one.id(), 0), joined) for one in joined]
+    accounts = [account(one, steps_per_point * points.get(one.id(), 0), joined) for one in joined]
     problems, deviation = judge_pay(accounts)
     problems += differences("payouts", {name: sorted(payout.values()) for name, payout in payouts.items()})
     problems += differences("models", {computer.name: model_of(computer) for computer in joined})

@@ -73,6 +73,8 @@ class Member:
     options: list[str]
     has_pass: bool
     is_server: bool
+    # Replaces the time of STEP_SECS.
+    step_secs: float | None = None
 
 
 @dataclass(frozen=True)

@@ -34,6 +34,7 @@ FIXED_SETTINGS = {
         membership.regroup_minority_factor membership.finality_rounds training.optimizer.kind
         open stewards steward_wait_secs""",
     "The rehearsal brings its own short text, and has no internet.": "name text tokenizer held_out_permille mirrors",
+    "The miniature of a public run sets it.": "training.scale.slice_k training.scale.sum_k",
     "Only `plan` reads it.": "stream_block_bytes",
     "The released rules have known faults; --program rehearses a release.": "protocol",
     "It decides the CPU time, and whether audits take samples.": "model. verification.verdict_rounds",

@@ -354,7 +354,7 @@ impl Task {
 }
 
 /// Copies the values of `changes` into `table`, also within nested tables.
-fn lay_over(table: &mut Table, changes: &Table) {
+pub fn lay_over(table: &mut Table, changes: &Table) {
     for (key, change) in changes {
         match (table.get_mut(key), change) {
             (Some(Value::Table(inner)), Value::Table(changes)) => lay_over(inner, changes),

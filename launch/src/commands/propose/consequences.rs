@@ -123,13 +123,19 @@ impl Change<'_> {
         let [before, after] = [&old, &new].map(|settings| settings.training.compression.k);
         let limit = match (after < planned, &new.slices) {
             (false, _) => "",
+            (true, Some(_)) if new.typed.scale.slice_k > 0 => "; sums by slice allow no more (training.scale.slice_k)",
             (true, Some(_)) => "; sums by slice allow no more (training.scale.slices_from)",
             (true, None) => "; the members' lines allow no more (training.scale.line_mbit)",
         };
         let mut keys = self.amendment.set.iter().map(|(key, _)| key);
         match before == after {
             true => keys
-                .any(|key| key.starts_with(K) || key.ends_with("line_mbit") || key.ends_with("exchange_secs"))
+                .any(|key| {
+                    key.starts_with(K)
+                        || ["line_mbit", "exchange_secs", "slice_k"]
+                            .iter()
+                            .any(|end| key.ends_with(end))
+                })
                 .then(|| format!("but updates still hold {after} values of each chunk{limit}")),
             false => Some(format!(
                 "so updates go from {before} to {after} values of each chunk now{limit}"
@@ -186,6 +192,10 @@ impl Change<'_> {
                 "membership.max_quota limits the steps until more members join",
             ),
             "scale.outer_noise" => (members <= 4, "the run has fewer than five members so far"),
+            "scale.slice_k" => (
+                scale.slices_from == 0,
+                "training.scale.slices_from is 0, so the run sums no slices",
+            ),
             "scale.slices_from" => (scale.slices == 0, "the run was created without training.scale.slices"),
             "verification.max_distance" | "verification.trace_bound" => {
                 (self.new.verification.audit_permille == 0, "the run has no audits")
