@@ -3,13 +3,15 @@
 //! Most members just send their request and stop. If the others need the leavers ([`crate::chain::handover`]), two
 //! records follow at once: the first has the requests and opens a hand-over, the second has its signatures. Neither waits
 //! for training, because a round may take ten minutes and a service manager gives a minute. So a hand-over costs the
-//! unfinished work of one round. Without it, the others would have to regroup, or statements would stop.
+//! unfinished work of one round. Without it, the others would have to regroup, or statements would stop. In a run with an
+//! electorate, finished updates get a few seconds to arrive.
 //!
 //! Members with at most a fifth of the weight may not take over the statements. They still get the votes, with one record,
 //! because their work would otherwise be discarded when the leavers return.
 
 use std::collections::BTreeMap;
 
+use super::contributions::Contributions;
 use super::peers::Peers;
 use crate::chain::{signatures, subject};
 use crate::evm::EvmSignature;
@@ -18,6 +20,8 @@ use crate::types::*;
 
 /// In a hurried round, voters wait for the first proposer this much longer than for later ones. It may have left.
 const PROPOSER_GRACE: Micros = 2 * SECOND;
+/// A hurried round goes on for this long if finished updates are being exchanged.
+const EXCHANGE_GRACE: Micros = 6 * SECOND;
 /// A leaver stops waiting if the living voters have had no quorum for this long.
 const QUORUM_GRACE: Micros = 5 * SECOND;
 /// A leaver that has passed its votes on stays this long, so that the record reaches its heirs.
@@ -100,15 +104,27 @@ impl Leaving {
         }
     }
 
-    /// Whether the first proposer should propose without waiting for contributions.
+    /// Whether voters accept an early proposal. They do so during the grace too, since the proposer may know of no update.
     pub fn is_hurried(&self) -> bool {
         self.hurried_since.is_some()
     }
 
+    /// Whether the first proposer should propose without waiting for contributions.
+    pub fn is_cut_off(&self, ctx: &Context, contributions: &Contributions) -> bool {
+        self.cutoff(ctx, contributions).is_some_and(|at| ctx.now >= at)
+    }
+
+    fn cutoff(&self, ctx: &Context, contributions: &Contributions) -> Option<Micros> {
+        let since = self.hurried_since?;
+        let is_exchanging = ctx.chain.has_electorate() && contributions.commits().any(|one| one.commit.tokens > 0);
+        Some(if is_exchanging { since + EXCHANGE_GRACE } else { since })
+    }
+
     /// Whether the first proposer of a hurried round has had enough time.
-    pub fn is_proposal_overdue(&self, ctx: &Context) -> bool {
+    pub fn is_proposal_overdue(&self, ctx: &Context, contributions: &Contributions) -> bool {
         let patience = micros(ctx.settings.timing.view_timeout_secs) + PROPOSER_GRACE;
-        self.hurried_since.is_some_and(|since| ctx.now >= since + patience)
+        self.cutoff(ctx, contributions)
+            .is_some_and(|at| ctx.now >= at + patience)
     }
 
     /// Whether this peer is leaving, and the others still need it.

@@ -130,7 +130,7 @@ impl State {
         }
         let leavers = self.pool.leavers();
         self.leaving.update(&self.ctx, &self.peers, &leavers, &mut self.out);
-        if self.leaving.is_proposal_overdue(&self.ctx) {
+        if self.leaving.is_proposal_overdue(&self.ctx, &self.contributions) {
             let outputs = self.proposals.skip_first_proposer(&self.ctx);
             self.run_engine(outputs);
         }

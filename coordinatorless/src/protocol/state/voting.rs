@@ -64,7 +64,9 @@ impl State {
             if self.regrouping.recovered_view() < required || !is_held {
                 return;
             }
-        } else if view == 0 && (!self.leaving.is_hurried() || self.sums.complete_at(&self.ctx).is_some()) {
+        } else if view == 0
+            && (!self.leaving.is_cut_off(&self.ctx, &self.contributions) || self.sums.complete_at(&self.ctx).is_some())
+        {
             // A hand-over waits for the last sums, because voters would refuse a record with only some of them.
             let deadline = self.ctx.deadline.at();
             if self.ctx.now < deadline {

@@ -54,6 +54,8 @@ pub struct Bench {
     pub astray: Option<(usize, Round)>,
     /// Whether a message from one peer to another is lost.
     pub lost: fn(usize, usize, &Signed) -> bool,
+    /// The time that the download of an update takes.
+    pub fetch_time: Micros,
     training: Micros,
     rng: ChaCha12Rng,
     order: u64,
@@ -108,6 +110,7 @@ impl Bench {
         };
         let mut bench = Self {
             config: Arc::new(config),
+            fetch_time: 20_000,
             training,
             now: 1,
             peers: (0..scenario.peers).map(peer).collect(),
@@ -365,7 +368,7 @@ impl Bench {
                 if near.iter().any(|peer| up(peer) && there(peer)) || there(&at) {
                     self.peers[at].blobs.insert(commit.blob);
                     self.push(
-                        20_000,
+                        self.fetch_time,
                         Item::Event(at, life, Box::new(Event::BlobHeld { blob: commit.blob })),
                     );
                 }
