@@ -41,6 +41,13 @@ impl ChainState {
         3 * (named + unnamed) >= electorate.total()
     }
 
+    /// Whether a member should expect a late audit of its work in the round in progress.
+    #[doc(hidden)]
+    pub fn expects_late_audit(&self, member: &PeerId) -> bool {
+        let has_witnesses = self.ledger.shared_electorate().is_third(|one| self.is_voter(&one.id));
+        !has_witnesses || self.awaits_judges(member) || self.unaudited_from(member).is_some()
+    }
+
     /// Whether the work in the next record adds to the weights of this electorate. A silent voter cannot protest, and does not count.
     pub(super) fn gives_weight(&self, record: &Record, electorate: &Electorate) -> bool {
         let is_witness = |one: &Worker| self.is_named_witness(record, &one.id) && !one.protests;

@@ -57,6 +57,17 @@ fn a_night_alone_makes_nothing_final_and_adds_no_weight() {
 }
 
 #[test]
+fn a_member_expects_a_late_audit_once_its_witnesses_have_left() {
+    for (absence_secs, is_expected) in [("86400", true), ("0", false)] {
+        let mut swarm = friends(&[("training.steering.absence_secs", absence_secs)]);
+        swarm.keep(&[2, 3], Exit::SignOff);
+        assert!(!swarm.chain.expects_late_audit(&swarm.id(3)));
+        swarm.keep(&[3], Exit::SignOff);
+        assert_eq!(swarm.chain.expects_late_audit(&swarm.id(3)), is_expected);
+    }
+}
+
+#[test]
 fn ballots_of_absent_electors_count_and_are_needed() {
     let mut swarm = friends(&[]);
     swarm.keep(&[3], Exit::SignOff);

@@ -174,12 +174,14 @@ impl Threads {
             done: channels.events.clone(),
             dropped: channels.dropped,
             evals: channels.evals,
-            status: channels.status,
+            status: channels.status.clone(),
             stage: channels.stage.subscribe(),
         };
         let training = training::Setup {
             context: context.clone(),
             accumulators: accumulators.to_owned(),
+            backups: (local.spare_disk == Some(true)).then(|| dir.accumulators()),
+            status: channels.status,
             me,
             model: trained,
             device,

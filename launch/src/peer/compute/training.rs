@@ -21,7 +21,7 @@ use coordinatorless::chain::TrainingTask;
 use coordinatorless::chain::audits::sketched_steps;
 use coordinatorless::chain::slices::to_index;
 use coordinatorless::internal::Rules;
-use coordinatorless::node::{Check, Stop, TrainedRound, TrainerEvent};
+use coordinatorless::node::{Check, NodeStatus, Stop, TrainedRound, TrainerEvent};
 use coordinatorless::protocol::event::EncodedUpdate;
 use coordinatorless::types::{BatchIndex, DataRange, Hash, PeerId, Round, Trace};
 use observer::events::{Doing, RoundTrained, Stage, now};
@@ -43,6 +43,7 @@ use crate::peer::context::{RunContext, batch_indices};
 use crate::peer::data::source::CACHE_WITHHELD;
 use crate::peer::data::text::NOT_HELD;
 use crate::peer::resources::capacity::kept_accumulators;
+use crate::peer::resources::in_memory::back_up;
 use crate::peer::resources::placed::Placed;
 use crate::peer::ruin::Losses;
 
@@ -61,6 +62,9 @@ pub struct Setup {
     pub context: Arc<RunContext>,
     /// The folder of this peer's accumulators.
     pub accumulators: PathBuf,
+    /// With `--spare-disk`, the folder on the disk for copies of the accumulators.
+    pub backups: Option<PathBuf>,
+    pub status: tokio::sync::watch::Receiver<Option<NodeStatus>>,
     /// This peer's id.
     pub me: PeerId,
     /// The model on each device. The devices share every batch.
@@ -413,6 +417,18 @@ impl Trainer {
         Ok(local?)
     }
 
+    /// A late audit that cannot open one round pays for none, so a power cut must not lose such accumulators.
+    fn back_up_for_late_audit(&self) {
+        let Some(disk) = &self.setup.backups else { return };
+        let expects_audit = |node: &NodeStatus| node.chain.expects_late_audit(&self.setup.me);
+        let is_needed = self.setup.status.borrow().as_ref().is_some_and(expects_audit);
+        if is_needed && let Err(error) = back_up(&self.setup.accumulators, disk) {
+            tracing::warn!(
+                "a power cut could cost this peer the points that await a late audit; check its disk: {error}"
+            );
+        }
+    }
+
     /// Encodes the result of a local round and saves the new accumulator. The memory of the trained parameters holds
     /// first the pseudo-gradient, and then the new accumulator.
     fn encode(
@@ -435,6 +451,7 @@ impl Trainer {
         let (shards, accumulator_before, (accumulator_after, accumulator)) = replicas
             .first()
             .with_pseudo_gradient(context.parameters(&job.agreed()?), encode_and_save)?;
+        self.back_up_for_late_audit();
         let norms: f64 = local.numbers.iter().map(|(_, norm)| norm).sum();
         // Training never waits for the reporter, so a full channel loses the event.
         let _ = self.setup.trained.try_send(RoundTrained {

@@ -7,6 +7,7 @@ use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 
 use anyhow::{Context, Result};
 use coordinatorless::types::Hash;
@@ -17,9 +18,12 @@ use observer::peer_dir::{OwnSettings, PeerDir, free_disk};
 use super::capacity::{bytes_in, memory_for, most_accumulators};
 use super::memory;
 use crate::device::devices;
+use crate::peer::compute::accumulators::all_accumulators;
 use crate::peer::context::RunContext;
 
 const MEMORY: &str = "/dev/shm";
+/// The name of a copy until it is whole.
+const UNNAMED: &str = "unnamed";
 
 /// The two folders of a peer's accumulators. Moves the accumulators to the disk when it is dropped.
 pub struct InMemory {
@@ -128,6 +132,18 @@ impl Drop for InMemory {
     }
 }
 
+/// Copies the accumulators in `memory` to `disk`, and deletes the copies of those that are gone.
+pub(in crate::peer) fn back_up(memory: &Path, disk: &Path) -> io::Result<()> {
+    copy_own(memory, disk)?;
+    for (_, copy) in all_accumulators(disk) {
+        let is_whole = copy.file_name().is_some_and(|name| name != UNNAMED);
+        if is_whole && copy.strip_prefix(disk).is_ok_and(|name| !memory.join(name).exists()) {
+            fs::remove_file(copy)?;
+        }
+    }
+    Ok(())
+}
+
 fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let all = fs::read_dir(folder).into_iter().flatten().flatten();
     all.map(|entry| entry.path())
@@ -135,6 +151,9 @@ fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 
 /// Copies the accumulators in `from`, unless another user has made that folder in memory, as anybody can after a reboot.
 fn copy_own(from: &Path, to: &Path) -> io::Result<()> {
+    // A backup and the peer's stop would write the same unnamed file.
+    static COPYING: Mutex<()> = Mutex::new(());
+    let _turn = COPYING.lock();
     let is_own = |found: fs::Metadata| !from.starts_with(MEMORY) || found.uid() == rustix::process::geteuid().as_raw();
     match from.symlink_metadata().is_ok_and(is_own) {
         true => copy_missing(from, to),
@@ -147,7 +166,7 @@ fn copy_missing(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     let copy_entry = |path: PathBuf| {
         let (found, name) = (path.metadata()?, path.file_name().unwrap_or_default());
-        let (target, unnamed) = (to.join(name), to.join("unnamed"));
+        let (target, unnamed) = (to.join(name), to.join(UNNAMED));
         let finish = |file: &Path| {
             let file = File::open(file)?;
             file.set_modified(found.modified()?).and_then(|()| file.sync_all())
@@ -173,6 +192,24 @@ fn copy_missing(from: &Path, to: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_backup_has_only_the_accumulators_that_are_in_memory() {
+        let home = tempfile::tempdir().unwrap();
+        let [memory, disk] = ["memory", "disk"].map(|name| home.path().join(name));
+        let name = |round: u8| format!("0/{}", Hash::of(&[round]));
+        fs::create_dir_all(memory.join("0")).unwrap();
+        for round in 2..6 {
+            fs::write(memory.join(name(round)), [round]).unwrap();
+            let _absent = fs::remove_file(memory.join(name(round - 2)));
+            back_up(&memory, &disk).unwrap();
+        }
+        assert_eq!(entries(&disk.join("0")).count(), 2);
+        assert_eq!(
+            [4, 5].map(|round| fs::read(disk.join(name(round))).unwrap()),
+            [[4], [5]]
+        );
+    }
 
     #[test]
     fn a_start_gathers_the_accumulators_wherever_a_kill_has_left_them() {
