@@ -222,7 +222,7 @@ impl Forecast {
         });
         let token_factor = shape.map(|shape| if members > 1 { shape.token_factor() } else { 1.0 });
         let days_alone_to_loss = all_steps.zip(token_factor).map(|(steps, factor)| {
-            let [lowest, highest] = likely_range(factor);
+            let [lowest, highest] = likely_range(factor, members);
             [days_alone(steps, highest), days_alone(steps, lowest)]
         });
         let all_bytes = kept_of_round(members as u64, contribution_bytes, sums.map(|(_, bytes)| bytes));

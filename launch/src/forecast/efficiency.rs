@@ -9,6 +9,8 @@ use trainer::codec::SparseCodec;
 const LIKELY_EXCESS: [f64; 2] = [0.5, 1.5];
 /// Local steps add this share of the tokens, times the root of the members, in a run of the usual length.
 const COST_OF_LOCAL_STEPS: f64 = 0.2;
+/// Beyond so many members, small models gain hardly any speed. Their factor grows by a further root of the members.
+const CROWDED_FROM: f64 = 24.0;
 /// Compression doubles the tokens if a member sends only so many bytes for each parameter during the whole run.
 const DOUBLING_BYTES: f64 = 1.3;
 /// The share of further tokens for each unit of [`sum_noise`]. Sums have no accumulator, so further rounds do not lower it.
@@ -51,7 +53,8 @@ impl RunShape {
         let local_steps = COST_OF_LOCAL_STEPS * (members * length).sqrt();
         let batch = self.step_tokens() / self.critical_batch();
         let compression = DOUBLING_BYTES / self.useful_bytes();
-        (1.0 + local_steps + batch) * (1.0 + compression) * (1.0 + COST_OF_SUM_NOISE * self.sum_noise)
+        let sums = COST_OF_SUM_NOISE * self.sum_noise;
+        (1.0 + local_steps + batch) * (1.0 + compression) * (1.0 + sums) * crowding(self.members)
     }
 
     /// Returns the bytes for each parameter that a member sends during the run, as far as the model gains from them.
@@ -75,13 +78,47 @@ impl RunShape {
     }
 }
 
-/// Returns the lowest and the highest likely value of an estimated token factor.
-pub fn likely_range(token_factor: f64) -> [f64; 2] {
-    LIKELY_EXCESS.map(|scale| 1.0 + scale * (token_factor - 1.0))
+fn crowding(members: usize) -> f64 {
+    (members as f64 / CROWDED_FROM).sqrt().max(1.0)
+}
+
+/// Returns the lowest and the highest likely value of an estimated token factor. The lowest is without [`crowding`],
+/// which only small models have shown.
+pub fn likely_range(token_factor: f64, members: usize) -> [f64; 2] {
+    let [least, most] = LIKELY_EXCESS;
+    let uncrowded = token_factor / crowding(members);
+    [1.0 + least * (uncrowded - 1.0), 1.0 + most * (token_factor - 1.0)]
 }
 
 /// Returns the energy of the error that this codec adds to the sum of a slice, as a share of the sum's own energy. The
 /// formula fits Gaussian values.
 pub fn sum_noise(codec: &SparseCodec) -> f64 {
     0.12 * codec.chunk() as f64 / codec.k() as f64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_estimate_is_within_30_percent_of_the_measured_factors() {
+        for (members, tokens, steps, measured) in [
+            (4, 2_000_000, 15, 1.50),
+            (16, 2_000_000, 10, 1.98),
+            (64, 2_000_000, 5, 8.12),
+            (64, 4_000_000, 10, 6.32),
+        ] {
+            let shape = RunShape {
+                members,
+                params: 72_500,
+                tokens,
+                is_fine_tuning: false,
+                round_tokens: (128 * steps * members as u64) as f64,
+                steps,
+                bytes_per_param: 0.1355,
+                sum_noise: 0.0,
+            };
+            assert!((shape.token_factor() / measured - 1.0).abs() < 0.3, "{shape:?}");
+        }
+    }
 }

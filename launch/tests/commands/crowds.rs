@@ -127,7 +127,7 @@ fn scenario(plan: &Value, rounds: u64, haste: f64) -> (Conditions, Scenario) {
 }
 
 /// Simulates the first rounds, and lets the last third of them stand for the rest of the run. Only counted steps are training.
-fn must_train(options: &str, least_share: f64) {
+fn must_train(options: &str, most_days: f64) {
     let (plan, rounds) = (planned(&format!("{options} {MIXED}"), ""), 90);
     let haste = setting(&plan, "timing.train_secs") / TRAIN_SECS;
     let (conditions, scenario) = scenario(&plan, rounds as u64, haste);
@@ -155,7 +155,7 @@ fn must_train(options: &str, least_share: f64) {
         "{options}: training {share:.3}; simulated and planned rounds, days and seconds of a round {pairs:.2?}\n{usage:?}\nsteps {steps:?}"
     );
     assert!(
-        share >= least_share
+        secs * haste / 86_400.0 <= most_days
             && pairs
                 .iter()
                 .all(|(simulated, planned)| (planned / simulated - 1.0).abs() < 0.1)
@@ -165,11 +165,11 @@ fn must_train(options: &str, least_share: f64) {
 #[test]
 #[ignore = "nightly"]
 fn a_crowd_of_32_trains_360m_as_planned() {
-    must_train("--model 360m --tokens 100B --members 32", 0.8);
+    must_train("--model 360m --tokens 100B --members 32", 4.0);
 }
 
 #[test]
 #[ignore = "nightly"]
 fn a_crowd_of_128_trains_1b_as_planned() {
-    must_train("--model 1b --tokens 350B --members 128", 0.7);
+    must_train("--model 1b --tokens 350B --members 128", 8.1);
 }
