@@ -52,7 +52,7 @@ mod pairs;
 
 use std::ops::Range;
 
-use crate::codec::{CLIP_BITS, Caps, Codec, DecodeError, INNER_BITS, Rotation, VALUE_BITS};
+use crate::codec::{CLIP_BITS, Caps, Codec, DecodeError, INNER_BITS, Rotation, VALUE_BITS, weighted_median};
 #[allow(deprecated)]
 pub use crate::compat::aggregate;
 use crate::config::AggregationRule;
@@ -270,8 +270,8 @@ impl<'a, C: Codec> Round<'a, C> {
             threads,
         };
         let mut shares = round.shares(&weights)?;
-        let limit = clipping::norm_limit(&shares, filter);
-        clipping::clip(&mut shares, limit);
+        let limit = norm_limit(&shares, filter);
+        clip(&mut shares, limit);
         match filter {
             Filter::Sum if are_comparable(&shares) => keep_agreeing(&round, &mut shares)?,
             Filter::Pairs | Filter::SmoothPairs if are_comparable(&shares) => {
@@ -492,6 +492,24 @@ fn own_part(share: &Share) -> i128 {
     part as i128 // below 2^114
 }
 
+/// Returns the largest norm with which a contribution counts. Contributions without norm or weight have no influence on it.
+fn norm_limit(shares: &[Share], filter: Filter) -> u64 {
+    let counted = shares.iter().filter(|share| share.counts());
+    let mut norms = Vec::from_iter(counted.map(|share| (share.norm, share.weight)));
+    match filter {
+        Filter::Mean => u64::MAX,
+        Filter::MedianNorm | Filter::Sum | Filter::Pairs => weighted_median(&mut norms),
+        Filter::SmoothPairs => clipping::trimmed_mean(&mut norms),
+    }
+}
+
+fn clip(shares: &mut [Share], limit: u64) {
+    for share in shares.iter_mut().filter(|share| share.norm > limit) {
+        // The clip factor is below 2^32, because the norm is larger than the limit.
+        share.clip = ((u128::from(limit) << CLIP_BITS) / u128::from(share.norm)) as u64;
+    }
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
@@ -525,7 +543,7 @@ mod tests {
             norm,
             clip: 1 << CLIP_BITS,
         };
-        let median_norm = |shares: &[Share]| clipping::norm_limit(shares, Filter::MedianNorm);
+        let median_norm = |shares: &[Share]| norm_limit(shares, Filter::MedianNorm);
         assert_eq!(median_norm(&[]), 0);
         assert_eq!(median_norm(&[share(5, 0), share(0, 9)]), 0);
         assert_eq!(median_norm(&[share(1, 7), share(1, 3)]), 3, "the lower of two");

@@ -1,32 +1,11 @@
-//! Clips the norms of a round's contributions to a limit that a minority cannot raise.
-
-use super::{Filter, Share};
-use crate::codec::{CLIP_BITS, weighted_median};
-
-/// Returns the largest norm with which a contribution counts. Contributions without norm or weight have no influence on it.
-pub(super) fn norm_limit(shares: &[Share], filter: Filter) -> u64 {
-    let counted = shares.iter().filter(|share| share.counts());
-    let mut norms = Vec::from_iter(counted.map(|share| (share.norm, share.weight)));
-    match filter {
-        Filter::Mean => u64::MAX,
-        Filter::MedianNorm | Filter::Sum | Filter::Pairs => weighted_median(&mut norms),
-        Filter::SmoothPairs => trimmed_mean(&mut norms),
-    }
-}
-
-pub(super) fn clip(shares: &mut [Share], limit: u64) {
-    for share in shares.iter_mut().filter(|share| share.norm > limit) {
-        // The clip factor is below 2^32, because the norm is larger than the limit.
-        share.clip = ((u128::from(limit) << CLIP_BITS) / u128::from(share.norm)) as u64;
-    }
-}
+//! Finds a limit for the norms of a round's contributions that changes smoothly, and that a minority cannot raise.
 
 /// Returns the weighted mean of the pairs `(norm, weight)`, without the lowest third and the upper half of the weight.
 ///
 /// Fast GPUs take more steps, so their updates are longer. If they have about half of the weight, the median jumps between
 /// two kinds of GPU when one member leaves. This mean moves in proportion to that member's weight. Liars need more than
 /// half of the weight to raise it above all honest norms, and more than a third to push it below them.
-fn trimmed_mean(norms: &mut [(u64, u64)]) -> u64 {
+pub(super) fn trimmed_mean(norms: &mut [(u64, u64)]) -> u64 {
     norms.sort_unstable();
     // Positions count sixths of a weight. Norms are below 2^56, so no product overflows.
     let total: u128 = norms.iter().map(|(_, weight)| u128::from(*weight)).sum();
@@ -43,7 +22,7 @@ fn trimmed_mean(norms: &mut [(u64, u64)]) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use crate::aggregate::{Filter, Share, norm_limit};
 
     /// Each group has a number of members, their norm, and the weight of each.
     fn limit(groups: &[(usize, u64, u64)], filter: Filter) -> u64 {
