@@ -261,6 +261,22 @@ impl Blobs {
         self.store.sync_db().await.map_err(|error| self.failed(error))
     }
 
+    /// Waits until these blobs would survive a power cut. iroh-blobs 0.104 does not sync the files of an imported blob.
+    pub async fn sync(&self, hashes: &[Hash]) -> Result<(), NetError> {
+        let paths = Options::new(&self.folder).path;
+        let files_of = |hash: &Hash| [paths.data_path(&iroh(*hash)), paths.outboard_path(&iroh(*hash))];
+        // Small blobs lie in the database.
+        let mut files = Vec::from_iter(hashes.iter().flat_map(files_of).filter(|path| path.exists()));
+        if !files.is_empty() {
+            files.push(paths.data_path);
+        }
+        for path in files {
+            let file = tokio::fs::File::open(path).await.map_err(|error| self.failed(error))?;
+            file.sync_all().await.map_err(|error| self.failed(error))?;
+        }
+        self.flush().await
+    }
+
     /// The bytes of a blob, if this peer has all of it.
     pub async fn get(&self, hash: Hash) -> Result<Option<Bytes>, NetError> {
         if !self.has(hash).await {

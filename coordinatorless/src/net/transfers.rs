@@ -83,6 +83,11 @@ impl Net {
         self.inner.blobs.flush().boxed()
     }
 
+    /// Waits until these stored blobs would survive a power cut, too. It is for blobs that no other peer may have.
+    pub(crate) fn sync_blobs<'a>(&'a self, hashes: &'a [Hash]) -> BoxFuture<'a, Result<(), NetError>> {
+        self.inner.blobs.sync(hashes).boxed()
+    }
+
     /// The bytes of a blob, if this peer holds all of it.
     pub fn get(&self, hash: Hash) -> BoxFuture<'_, Result<Option<Bytes>, NetError>> {
         self.inner.blobs.get(hash).boxed()

@@ -372,8 +372,9 @@ impl Driver {
         let storage = Storage::open(&config, &net, &store, round).await?;
         let mut tasks = JoinSet::new();
         let lost = restore_files(net.clone(), store.clone(), own_files(&config, &store));
-        match has_moved(&net, &store) {
-            // The model cannot be loaded until the blob store finds the snapshots again.
+        let copies_accumulators = !config.samples_accumulators() && state.chain().unaudited_from(&keys.id()).is_some();
+        match has_moved(&net, &store) || copies_accumulators {
+            // The model cannot be loaded, and no accumulator copied, until the blob store finds the files again.
             true => lost.await,
             false => drop(tasks.spawn(lost.map(|()| TaskOutcome::Nothing))),
         }

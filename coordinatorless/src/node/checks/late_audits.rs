@@ -142,7 +142,7 @@ pub(in crate::node) fn keep_accumulators(
                 net.put(bytes).await?;
             }
         }
-        Ok::<_, NodeError>(net.flush_blobs().await?)
+        Ok::<_, NodeError>(net.sync_blobs(&roots).await?)
     };
     Some(async {
         if let Err(error) = copied.await {

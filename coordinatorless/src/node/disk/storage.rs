@@ -146,13 +146,14 @@ impl Storage {
         self.accumulators.drain(..over);
         let net = context.net.clone();
         async move {
+            let mut stored = Vec::new();
             for shard in shards {
-                net.put(shard).await?;
+                stored.push(net.put(shard).await?);
             }
             if let Some(path) = whole {
-                net.put_file(&path).await?;
+                stored.push(net.put_file(&path).await?);
             }
-            Ok(net.flush_blobs().await?)
+            Ok(net.sync_blobs(&stored).await?)
         }
     }
 
