@@ -43,7 +43,7 @@ use crate::peer::context::{RunContext, batch_indices};
 use crate::peer::data::source::CACHE_WITHHELD;
 use crate::peer::data::text::NOT_HELD;
 use crate::peer::resources::capacity::kept_accumulators;
-use crate::peer::resources::in_memory::back_up;
+use crate::peer::resources::in_memory::{copy_own, reconcile};
 use crate::peer::resources::placed::Placed;
 use crate::peer::ruin::Losses;
 
@@ -422,7 +422,7 @@ impl Trainer {
         let Some(disk) = &self.setup.backups else { return };
         let expects_audit = |node: &NodeStatus| node.chain.expects_late_audit(&self.setup.me);
         let is_needed = self.setup.status.borrow().as_ref().is_some_and(expects_audit);
-        if is_needed && let Err(error) = back_up(&self.setup.accumulators, disk) {
+        if is_needed && let Err(error) = copy_own(&self.setup.accumulators, disk) {
             tracing::warn!(
                 "a power cut could cost this peer the points that await a late audit; check its disk: {error}"
             );
@@ -440,6 +440,11 @@ impl Trainer {
         let (context, task) = (&self.setup.context, &job.task);
         let sketches = Sketch::to_values(&sketches, sketched_steps(&context.config) as usize);
         let settings = context.settings(task.branch, task.round)?;
+        if let Some(disk) = &self.setup.backups
+            && let Err(error) = reconcile(&self.setup.accumulators, disk, task.accumulator)
+        {
+            tracing::warn!("the copies of this peer's unsent work cannot be updated; check its disk: {error}");
+        }
         let codec = &settings.codec;
         let encode_and_save = |values: &mut [f32]| {
             let encode = |before: &[f32]| codec.encode_in_place(context.parameters(before), values, self.setup.threads);

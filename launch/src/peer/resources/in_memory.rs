@@ -18,7 +18,7 @@ use observer::peer_dir::{OwnSettings, PeerDir, free_disk};
 use super::capacity::{bytes_in, memory_for, most_accumulators};
 use super::memory;
 use crate::device::devices;
-use crate::peer::compute::accumulators::all_accumulators;
+use crate::peer::compute::accumulators::{all_accumulators, find_accumulator};
 use crate::peer::context::RunContext;
 
 const MEMORY: &str = "/dev/shm";
@@ -59,7 +59,7 @@ impl InMemory {
         Ok(this)
     }
 
-    /// Moves the accumulators into memory, and returns their folder.
+    /// Copies the accumulators into memory, and returns their folder.
     ///
     /// # Errors
     /// The memory has no room for them beside training (exit code 2), or the disk fails.
@@ -77,10 +77,10 @@ impl InMemory {
                 Bytes(free)
             )));
         }
-        self.move_to_memory()
+        self.copy_to_memory()
             .with_context(|| format!("--spare-disk: cannot use {MEMORY}"))?;
         Progress::new(false).line(&format!(
-            "This peer keeps up to {} of unsent work in memory (--spare-disk). A power cut loses it. If the last round is audited then, this peer misses that audit, which can cost points.",
+            "This peer keeps up to {} of unsent work in memory (--spare-disk). A power cut can lose it. If the last round is audited then, this peer misses that audit, which can cost points.",
             Bytes(needed)
         ));
         Ok(self.memory.clone())
@@ -91,14 +91,9 @@ impl InMemory {
         copy_own(&self.memory, &self.disk)
     }
 
-    fn move_to_memory(&self) -> io::Result<()> {
+    fn copy_to_memory(&self) -> io::Result<()> {
         DirBuilder::new().mode(0o700).create(&self.memory)?;
-        copy_own(&self.disk, &self.memory)?;
-        // The folder itself stays, because it may be the user's link to another disk.
-        for branch in entries(&self.disk) {
-            let _ = fs::remove_dir_all(branch);
-        }
-        Ok(())
+        copy_own(&self.disk, &self.memory)
     }
 
     fn move_to_disk(&self) -> io::Result<()> {
@@ -132,12 +127,17 @@ impl Drop for InMemory {
     }
 }
 
-/// Copies the accumulators in `memory` to `disk`, and deletes the copies of those that are gone.
-pub(in crate::peer) fn back_up(memory: &Path, disk: &Path) -> io::Result<()> {
-    copy_own(memory, disk)?;
+/// Prepares the copies on `disk` for a round that begins with the accumulator `root`. Deletes those that `memory` no longer
+/// needs, or brings them back if the system has emptied it.
+pub(in crate::peer) fn reconcile(memory: &Path, disk: &Path, root: Hash) -> io::Result<()> {
+    let held = all_accumulators(memory);
+    if held.is_empty() && find_accumulator(disk, root).is_some() {
+        DirBuilder::new().recursive(true).mode(0o700).create(memory)?;
+        return copy_own(disk, memory);
+    }
     for (_, copy) in all_accumulators(disk) {
-        let is_whole = copy.file_name().is_some_and(|name| name != UNNAMED);
-        if is_whole && copy.strip_prefix(disk).is_ok_and(|name| !memory.join(name).exists()) {
+        let is_held = held.iter().any(|(_, file)| file.file_name() == copy.file_name());
+        if !held.is_empty() && !is_held && !copy.ends_with(UNNAMED) {
             fs::remove_file(copy)?;
         }
     }
@@ -150,7 +150,7 @@ fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 }
 
 /// Copies the accumulators in `from`, unless another user has made that folder in memory, as anybody can after a reboot.
-fn copy_own(from: &Path, to: &Path) -> io::Result<()> {
+pub(in crate::peer) fn copy_own(from: &Path, to: &Path) -> io::Result<()> {
     // A backup and the peer's stop would write the same unnamed file.
     static COPYING: Mutex<()> = Mutex::new(());
     let _turn = COPYING.lock();
@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_backup_has_only_the_accumulators_that_are_in_memory() {
+    fn backups_follow_the_memory_and_refill_it() {
         let home = tempfile::tempdir().unwrap();
         let [memory, disk] = ["memory", "disk"].map(|name| home.path().join(name));
         let name = |round: u8| format!("0/{}", Hash::of(&[round]));
@@ -202,11 +202,14 @@ mod tests {
         for round in 2..6 {
             fs::write(memory.join(name(round)), [round]).unwrap();
             let _absent = fs::remove_file(memory.join(name(round - 2)));
-            back_up(&memory, &disk).unwrap();
+            reconcile(&memory, &disk, Hash::of(&[round])).unwrap();
+            copy_own(&memory, &disk).unwrap();
         }
+        fs::remove_dir_all(&memory).unwrap();
+        reconcile(&memory, &disk, Hash::of(&[5])).unwrap();
         assert_eq!(entries(&disk.join("0")).count(), 2);
         assert_eq!(
-            [4, 5].map(|round| fs::read(disk.join(name(round))).unwrap()),
+            [4, 5].map(|round| fs::read(memory.join(name(round))).unwrap()),
             [[4], [5]]
         );
     }
@@ -227,8 +230,11 @@ mod tests {
         fs::write(folders.memory.join("0/unnamed"), "half").unwrap();
         folders.replace_released_link().unwrap();
         folders.move_to_disk().unwrap();
-        folders.move_to_memory().unwrap();
-        assert_eq!(entries(&folders.disk).count(), 0);
+        folders.copy_to_memory().unwrap();
+        assert_eq!(
+            [&folders.disk, &folders.memory].map(|folder| all_accumulators(folder).len()),
+            [3, 3]
+        );
         folders.move_to_disk().unwrap();
         for place in places {
             assert_eq!(fs::read(folders.disk.join(name(place))).unwrap(), place.as_bytes());
