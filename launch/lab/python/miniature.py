@@ -4,6 +4,8 @@
 Sixteen real peers of four speeds train an open run in bf16, sum by slice, and stream their text over lossy home lines.
 Two strangers cheat. The run passes if both are banned, the others are paid for their work, and the model is as good as
 that of `murmur-lab algorithms` without cheats. Needs root and Python 3.11, and takes about a quarter of an hour.
+
+Example: murmur-lab miniature gcide.txt
 """
 
 import argparse

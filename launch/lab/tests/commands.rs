@@ -91,7 +91,7 @@ fn every_command_has_help_with_an_example() {
         .filter_map(|line| line.split_whitespace().next())
         .filter(|name| *name != "help")
         .collect();
-    assert_eq!(names.len(), 18, "{names:?}");
+    assert_eq!(names.len(), 19, "{names:?}");
     for name in names {
         let text = String::from_utf8(lab(home.path(), &[name, "--help"]).stdout).unwrap();
         assert!(text.contains("murmur-lab "), "{name} --help:\n{text}");
