@@ -331,7 +331,9 @@ class Play:
             absent = [computer for computer in self.computers if computer.absence and not computer.has_finished()]
             if time.monotonic() > deadline:
                 raise Failure(f"the run has not ended {ENDING_SECS} s after the last event")
-            if self.wait(LONG_MORNING * BEAT_SECS, has_moved):
+            # After the end, the last peers stop by themselves, and a member that came back would find nobody.
+            has_ended = any(computer.has_finished() for computer in self.computers)
+            if self.wait(PATIENCE if has_ended else LONG_MORNING * BEAT_SECS, has_moved):
                 continue
             if absent and (self.is_paused() or not self.has_quorum()):
                 self.bring_back(absent[0])
