@@ -10,9 +10,9 @@
 //!   `finality_rounds`, all branches have this work in common.
 //! - **Its convicts** are those whose conviction is `finality_rounds` old.
 //! - **Its voters** are the electors (R44), leavers included. So it is due only if the signers are out of date, or one has resigned.
-//! - **Without an electorate**, its voters have the weights of their recent work. Only those who signed a request to leave are left out, so
-//!   liars gain no seat by cutting others off for a few rounds. Absent members are left out only if they would have half.
-//! - A minority that went on alone makes none, and neither do members with at most a fifth of the weight.
+//! - A minority that went on alone makes none.
+//!
+//! `without_electorate.rs` has the rules of other runs.
 //!
 //! A hand-over pays like any statement. So hand-overs delay nobody's pay, however often they replace the open statement.
 //!
@@ -50,7 +50,7 @@ pub fn stated_ledger(config: &RunConfig, ledger: &Ledger, round: Round) -> Ledge
 }
 
 /// Whether the members for which `signs` holds have more than 2/3 of the signers' weight.
-fn has_quorum(signers: &[Signer], signs: impl Fn(&PeerId) -> bool) -> bool {
+pub(super) fn has_quorum(signers: &[Signer], signs: impl Fn(&PeerId) -> bool) -> bool {
     3 * weight_of(signers, signs) > 2 * weight_of(signers, |_| true)
 }
 
@@ -118,13 +118,13 @@ impl ChainState {
     }
 
     /// Whether one of these signers has left, and the living members cannot sign a statement alone.
-    fn is_deserted(&self, signers: &[Signer], is_alive: impl Fn(&PeerId) -> bool) -> bool {
+    pub(super) fn is_deserted(&self, signers: &[Signer], is_alive: impl Fn(&PeerId) -> bool) -> bool {
         signers.iter().any(|signer| self.has_left(&signer.member))
             && !has_quorum(signers, |id| self.is_active(id) && is_alive(id))
     }
 
     /// Whether one of these signers has left, and a hand-over would replace much of their weight.
-    fn is_thinned(&self, signers: &[Signer]) -> bool {
+    pub(super) fn is_thinned(&self, signers: &[Signer]) -> bool {
         let is_replaced = |id: &PeerId| {
             self.member(id)
                 .is_none_or(|member| member.has_left() || member.status == MemberStatus::Banned)
@@ -166,26 +166,6 @@ impl ChainState {
         self.agreed.statements.lists().any(is_outdated).then_some(electors)
     }
 
-    /// Returns the signers after a due hand-over in a run without an electorate.
-    fn heirs_among_present(&self, config: &RunConfig) -> Option<Vec<Signer>> {
-        let lists = || self.agreed.statements.lists();
-        let is_deserted = lists().any(|signers| self.is_deserted(signers, |_| true));
-        let is_due = is_deserted || lists().any(|signers| self.is_thinned(signers));
-        if !is_due || !self.has_heirs(config, &[]) {
-            return None;
-        }
-        let mut heirs = self.as_signers(&self.weights_among(config, |member| !member.has_left()));
-        // Signers that can go on are not replaced by others that cannot.
-        if !is_deserted && !has_quorum(&heirs, |id| self.is_active(id)) {
-            return None;
-        }
-        // Half of the weight can never sign. Liars cannot cause this case: more than a third must have left for it.
-        if 2 * weight_of(&heirs, |id| self.is_active(id)) <= weight_of(&heirs, |_| true) {
-            heirs = self.signers();
-        }
-        Some(heirs)
-    }
-
     /// Whether the members in `leaving` must stay for a hand-over, because the others could not decide the next record
     /// without them, or could not sign statements.
     pub(crate) fn needs_leavers(
@@ -224,11 +204,5 @@ impl ChainState {
         let statements = &self.agreed.statements;
         let is_asked = statements.voters.iter().any(|signer| signer.member == *id);
         self.has_electorate() && (statements.has_signed(id) || !is_asked)
-    }
-
-    /// Whether the open statement is accepted if the members for which `signs` holds sign it too.
-    pub(crate) fn would_accept(&self, signs: impl Fn(&PeerId) -> bool) -> bool {
-        let statements = &self.agreed.statements;
-        has_quorum(&statements.voters, |id| signs(id) || statements.has_signed(id))
     }
 }

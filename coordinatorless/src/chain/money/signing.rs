@@ -1,7 +1,7 @@
 //! When a run opens a statement of its ledger, who signs it, and when it is accepted (R30).
 
 use super::ledger::Ledger;
-use super::statements::{OpenStatement, Signer, Statement, signing_address, signing_key, weight_of};
+use super::statements::{OpenStatement, Signer, Statement, signing_address, signing_key};
 use crate::chain::border::signatures;
 use crate::chain::state::ChainState;
 use crate::config::RunConfig;
@@ -136,24 +136,6 @@ impl ChainState {
         let mut voters = self.agreed.statements.voters.iter().zip(&open.signed);
         let (voter, _) = voters.find(|(voter, signed)| voter.member == *member && !**signed)?;
         Some((open.statement.digest(&self.agreed.run), voter.address))
-    }
-
-    /// Whether the open statement would give the contracts to members with little of the work, because the signer `me` was away when
-    /// it opened. That cannot happen with an electorate. Hand-overs are at the signers' own request.
-    pub(crate) fn would_dispossess(&self, config: &RunConfig, me: &PeerId) -> bool {
-        let statements = &self.agreed.statements;
-        let Some(open) = self.signable_statement(config) else {
-            return false;
-        };
-        if self.has_electorate() || statements.is_handing_over() {
-            return false;
-        }
-        let tokens = |signer: &Signer| self.ledger.get(&signer.member).map_or(0, |one| u128::from(one.tokens));
-        let is_named = |id: &PeerId| open.next_voters.iter().any(|signer| signer.member == *id);
-        let named: u128 = open.next_voters.iter().map(tokens).sum();
-        let dropped = statements.voters.iter().filter(|signer| !is_named(&signer.member));
-        let is_minority = 3 * weight_of(&statements.voters, is_named) < weight_of(&statements.voters, |_| true);
-        !is_named(me) && is_minority && 2 * named < dropped.map(tokens).sum()
     }
 
     /// Signs the open statement for this peer, if the members wait for its signature.
