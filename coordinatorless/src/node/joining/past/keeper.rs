@@ -22,7 +22,7 @@ const PAUSE: Duration = Duration::from_secs(2);
 const MAX_PAUSE: Duration = Duration::from_secs(120);
 
 /// The message for a peer that cannot catch up.
-pub(in crate::node) const LEFT_BEHIND: &str = "this peer was away for so long that the members it reaches have deleted the records that it lacks, so its work does not count. Stop it, and run `murmur join TICKET` in the same directory with a fresh ticket; it keeps its key and its points";
+pub(in crate::node) const LEFT_BEHIND: &str = "this peer was away for so long that the members it reaches have deleted the records that it lacks, so its work does not count. Stop it, and run `murmur join TICKET` in the same directory with a fresh ticket from a member that you trust; it keeps its key and its points";
 
 struct Keeper {
     net: Net,

@@ -117,6 +117,12 @@ pub(in crate::node) async fn left_behind(
     Some(Ahead(heard))
 }
 
+/// The members that can vouch for a later state, with their weights: the electors, since the last member awake may be the only voter.
+pub(in crate::node) fn guarantors(own: &ChainState) -> Vec<(PeerId, u64)> {
+    own.electors()
+        .map_or_else(|| own.agreed.weights.clone(), |electors| electors.iter().collect())
+}
+
 /// Peers that no longer have the records that this peer needs.
 pub(in crate::node) struct Ahead(Vec<(PeerId, Extent)>);
 
@@ -125,7 +131,7 @@ impl Ahead {
         self.0.iter().map(|(peer, _)| *peer).collect()
     }
 
-    /// Returns a state to return from, if voters with more than a third of the weight in state `own` name the same
+    /// Returns a state to return from, if [`guarantors`] with more than a third of the weight in state `own` name the same
     /// record. One of them is honest. The voters of a contested branch cannot speak for the run.
     ///
     /// # Errors
@@ -137,7 +143,7 @@ impl Ahead {
         own: &ChainState,
         floor: Round,
     ) -> Result<Option<Start>, ConfigError> {
-        let voters = (own.agreed.weights.clone(), 3);
+        let voters = (guarantors(own), 3);
         match own.agreed.contested {
             Some(_) => Ok(None),
             None => at_new_checkpoint(net, config, own.agreed.run, &self.0, voters, floor).await,
@@ -318,4 +324,19 @@ pub(in crate::node) fn verify(
         }
     }
     (state, None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::chain::tests::Run;
+
+    #[test]
+    fn the_only_voter_cannot_vouch_for_a_state_alone() {
+        let mut chain = Run::new().chain;
+        let founders = chain.agreed.weights.len();
+        chain.agreed.weights.truncate(1);
+        assert!(founders > 1);
+        assert_eq!(guarantors(&chain).len(), founders);
+    }
 }
