@@ -26,6 +26,7 @@
 //! | `leaving` | signatures of a hand-over; whether a member that leaves must stay for it |
 //! | `audits` | audits that this peer must do |
 //! | `late_audits` | its audits of work that had no witness; attestations for the next record |
+//! | `appeals` | the appeals of electors that are left out |
 //! | `speed_tests` | claims and openings of speed tests, and when they reached this peer |
 //! | `entry_test` | in an open run: this peer's application, and the checks of the others' |
 //! | `test_requests` | in an open run: whether a key has asked for an entry test |
@@ -88,6 +89,7 @@
 //! | R46 | a member backs one statement of each number, and one end | `chain::electorate`, `attendance` |
 //! | R47 | work without a witness vests only after a late audit | `chain::late_audits`, `late_audits`, `receipts` |
 //! | R48 | electors that are shut out protest, refuse their lapse, and reclaim the run | `attendance`, `censorship`, `protest`, `reclaiming` |
+//! | R49 | a veto needs 30% of the weight online; an elector that is left out appeals | `chain::electorate::anchoring`, `appeals` |
 //! | | speed tests | [`crate::chain::speed_tests`], `speed_tests` |
 //! | | clocks that jump; two processes with one key | [`clock`], `peers` |
 //!
@@ -134,6 +136,7 @@ use crate::wire::Keys;
 use branches::absence::Absence;
 use branches::regroup::Regrouping;
 use branches::sync::ChainSync;
+use checks::appeals::Appeals;
 use checks::audits::Audits;
 use checks::censorship::Censorship;
 use checks::entry_test::EntryTest;
@@ -221,6 +224,7 @@ pub struct State {
     attendance: Attendance,
     censorship: Censorship,
     protest: Protest,
+    appeals: Appeals,
     reclaiming: Reclaiming,
     gathering: Gathering,
     sync: ChainSync,
@@ -312,6 +316,7 @@ impl State {
             attendance: Attendance::default(),
             censorship: Censorship::default(),
             protest: Protest::new(&ctx),
+            appeals: Appeals::default(),
             reclaiming: Reclaiming::default(),
             gathering: Gathering::new(gathered.and(roster)),
             sync: ChainSync::default(),

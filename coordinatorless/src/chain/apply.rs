@@ -172,6 +172,8 @@ impl ChainState {
         }
         next.apply_attestations(&entries.attestations, &mut notices);
         next.update_electorate(config, self, record);
+        next.apply_appeals(config, self, &entries.appeals, &entries.membership, &mut notices);
+        next.update_anchoring(config, self);
         next.update_spans(config, self, record);
         next.end_contested_time(config, record);
         next.settle_early(config);
@@ -301,6 +303,11 @@ impl ChainState {
         }
     }
 
+    /// Whether a member has been convicted. A late audit can do that after the list of members has dropped it.
+    pub(super) fn is_convicted(&self, id: &PeerId) -> bool {
+        self.ledger.get(id).is_some_and(|account| account.convicted > Round(0))
+    }
+
     /// Moves the position in the data stream past the batches that were assigned from the state `base`, and queues
     /// those that `record` does not count (R7).
     fn update_retry_queue(&mut self, config: &RunConfig, record: &Record, base: &Self) {
@@ -317,6 +324,8 @@ impl ChainState {
         let assignment = base.assignment(config);
         let (round, batch) = (record.slot.round, base.batch_tokens(config));
         let horizon = self.remembered_rounds(config);
+        // A lone member can make rounds as fast as it likes, so they must not raise its multiplier.
+        let is_witnessed = base.is_witnessed(record);
         let forgives = base.rules(config).trusts_members();
         let working = assignment.members.iter().filter_map(|(id, _)| base.member(id));
         let fastest = working.map(|member| member.speed).max().unwrap_or(MEAN_SPEED);
@@ -327,7 +336,7 @@ impl ChainState {
             let tokens = counted.map_or(0, |contribution| contribution.commit.tokens);
             let quota = assignment.quota(id);
             let Some(member) = self.member_mut(id) else { continue };
-            let lives = !member.speed_test_failed;
+            let lives = !member.speed_test_failed && is_witnessed;
             let is_first_work = member.work.iter().all(|(at, _)| *at < member.joined);
             if forgives && is_first_work && tokens / batch >= quota {
                 member.speed = assignment::speed_on_arrival(member.speed, member.missed_rounds, fastest);

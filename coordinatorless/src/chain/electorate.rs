@@ -17,11 +17,13 @@
 //! **Weight is work that others could check.** A round adds weight only if it is *witnessed*: voters with a third of the electorate
 //! take part in it. So a night alone adds none. Weight fades over a day's worth of such rounds, and in no other rounds.
 //!
-//! Voters could outgrow the others by counting them seldom. An elector that notices this *protests* in its commits. It is then no witness
-//! for weight, and protests of a third of the electorate stop lapses.
+//! Voters could outgrow the others by counting little of their work. [`anchoring`] and [`appeals`] deny that power to small members.
+//! An elector that notices censorship all the same *protests* in its commits. It is then no witness for weight, and helps to stop lapses.
 //!
 //! An elector leaves by a ban, by an amendment, or by one of the [`departures`]. Electors that the voters shut out can [`reclaim`] the run.
 
+pub(crate) mod anchoring;
+pub(crate) mod appeals;
 pub(crate) mod departures;
 mod findings;
 pub(crate) mod maintenance;
@@ -166,6 +168,15 @@ impl Electorate {
         }
     }
 
+    /// Takes one in `memory` parts of all work away, but no more than the `new_tokens`. So many tiny rounds displace little.
+    fn fade(&mut self, memory: u64, new_tokens: u64) {
+        let all_work: u64 = self.workers.iter().map(|worker| worker.work).sum();
+        let parts = memory.max(all_work.div_ceil(new_tokens.max(1)));
+        for worker in &mut self.workers {
+            worker.work -= worker.work / parts;
+        }
+    }
+
     /// Puts the last census into force, and takes the next one.
     fn take_census(&mut self, now: Round) {
         for worker in &mut self.workers {
@@ -225,10 +236,6 @@ impl ChainState {
         let electorate = self.ledger.shared_electorate();
         let last = electorate.last_of_quorum();
         last.map_or(self.agreed.round, |elector| elector.attended)
-    }
-
-    fn is_voter(&self, id: &PeerId) -> bool {
-        self.agreed.weights.binary_search_by_key(id, |(id, _)| *id).is_ok()
     }
 
     /// The electors as contracts know them.
@@ -303,7 +310,10 @@ impl ChainState {
         electorate.workers.retain(|worker| {
             let status = self.member(&worker.id).map(|member| member.status);
             let has_gone = worker.has_resigned && status != Some(MemberStatus::Active);
-            status != Some(MemberStatus::Banned) && !barred.contains(&worker.id) && !has_gone
+            status != Some(MemberStatus::Banned)
+                && !barred.contains(&worker.id)
+                && !self.is_convicted(&worker.id)
+                && !has_gone
         });
         // The delay gives audits the same time as for the weights of voters.
         let due = electorate.census.0.saturating_add(config.membership.weight_delay);
@@ -320,28 +330,35 @@ impl ChainState {
     /// Adds the work of a witnessed round, and lets older work fade.
     fn credit_work(&self, config: &RunConfig, before: &Self, record: &Record, electorate: &mut Electorate) {
         let all_tokens: u64 = record.work().map(|one| one.commit.tokens).sum();
-        if all_tokens == 0 || !before.gives_weight(record, electorate) {
+        if all_tokens == 0 || before.is_just_reclaimed(config) || !before.gives_weight(record, electorate) {
             return;
         }
-        let memory = (MEMORY_SECS / config.rewards.nominal_round_secs).max(self.weight_window(config));
-        for worker in &mut electorate.workers {
-            worker.work -= worker.work / memory;
-        }
+        let mut credits = Vec::new();
         let voters = before.voters();
+        let unanchored = before.unanchored_votes(config);
         let trusted = before.ledger.trusted();
         for Contribution { member, commit, .. } in record.work() {
             // The votes limit unconfirmed work (R5, R39), and lend it to an open run's trusted keys.
-            let share = u128::from(all_tokens) * u128::from(voters.weight_of(member));
-            let by_votes = u64::try_from(share / u128::from(voters.total().max(1))).unwrap_or(u64::MAX);
+            let share = |votes: &Voters| {
+                let product = u128::from(all_tokens) * u128::from(votes.weight_of(member));
+                u64::try_from(product / u128::from(votes.total().max(1))).unwrap_or(u64::MAX)
+            };
+            // Anchored votes come from weight, so they neither limit a newcomer's weight nor lend any.
+            let earned = share(unanchored.as_ref().unwrap_or(&voters));
             let tokens = match &trusted {
-                Some(trusted) if trusted.contains(member) => commit.tokens.max(by_votes.min(all_tokens / 4)),
+                Some(trusted) if trusted.contains(member) => commit.tokens.max(earned.min(all_tokens / 4)),
                 None if !before.is_on_probation(member) => commit.tokens,
-                _ => commit.tokens.min(by_votes),
+                _ => commit.tokens.min(earned.max(share(&voters))),
             };
             if tokens > 0 && !electorate.worker(member).is_some_and(|one| one.has_resigned) {
-                let worker = electorate.enroll(self, *member);
-                worker.work = worker.work.saturating_add(tokens).min(MAX_WORK);
+                credits.push((*member, tokens.min(MAX_WORK)));
             }
+        }
+        let memory = (MEMORY_SECS / config.rewards.nominal_round_secs).max(self.weight_window(config));
+        electorate.fade(memory, credits.iter().map(|(_, tokens)| tokens).sum());
+        for (member, tokens) in credits {
+            let worker = electorate.enroll(self, member);
+            worker.work = MAX_WORK.min(worker.work + tokens);
         }
     }
 }

@@ -118,6 +118,7 @@ impl ChainState {
             }
             Entry::Roster(roster) => self.check_roster(Some(&roster)),
             Entry::Resignation(request) => self.check_resignation(&request, scheme),
+            Entry::Appeals(all) => self.check_appeals(config, &all, scheme),
             Entry::Lapse(round) => self.check_lapse(round),
         }
     }
@@ -142,6 +143,9 @@ impl ChainState {
     pub(super) fn check_joiner(&self, join: &Join, id: &PeerId) -> Result<(), &'static str> {
         if self.barred().contains(id) {
             return Err("the members have removed it from the run");
+        }
+        if self.has_electorate() && self.is_convicted(id) {
+            return Err("the key is banned");
         }
         if self.is_suspended(id) {
             return Err("the voters have suspended it for some rounds, because they found false work");
@@ -345,6 +349,7 @@ impl ChainState {
         self.check_sums(config, record, &entries.sums, scheme)?;
         self.check_countersignatures(config, &entries.sums, &entries.countersignatures, scheme)?;
         self.check_attestations(config, &entries.attestations, scheme)?;
+        self.check_appeals(config, &entries.appeals, scheme)?;
         self.check_reports(config, &entries.reports, scheme)?;
         self.check_evicted_weight(&record.changes)?;
         self.check_seats(config, &entries.membership)?;

@@ -379,6 +379,7 @@ impl ChainState {
         } else {
             self.agreed.weights = fresh.voters;
         }
+        self.agreed.weights = self.anchor_votes(config, self.agreed.weights.clone());
         let (voters, round) = (self.voters(), self.agreed.round.next());
         let views = REMEMBERED_VIEWS.min(u32::try_from(self.agreed.weights.len()).unwrap_or(REMEMBERED_VIEWS));
         let order = (0..views).map(|view| voters.proposer(round, view)).collect();

@@ -1,5 +1,6 @@
 //! The parts that audit and test other members.
 
+pub(super) mod appeals;
 pub(super) mod audits;
 pub(super) mod censorship;
 pub(super) mod entry_test;

@@ -51,8 +51,6 @@ const LISTENERS: usize = 16;
 /// With more voters than this, a peer repeats a verdict or an application only to this many, the first proposers of the round.
 /// Such a message waits for a whole round, and its copies for 128 voters could fill a home line.
 const REMINDED_VOTERS: usize = 8;
-/// An elector that is shut out follows lapses of one in this many parts of the electorate. A crowd has small ones all day.
-const LAPSED_PARTS: u64 = 10;
 
 /// The data that all parts of the protocol read: the agreed state, this peer's keys, and the time.
 pub(super) struct Context {
@@ -146,14 +144,14 @@ impl Context {
                 "it drops the members that were absent since round {round}, but by this computer's clock their time is not over"
             ));
         }
-        let Some(exclusion) = self.logbook.exclusion(now, absence) else {
-            return Ok(());
-        };
-        let remaining = before.weight_since(round);
-        let drops_me = before.last_attended_by(&self.me()) < Some(round);
-        let drops_many = LAPSED_PARTS * exclusion.weight.saturating_sub(remaining) > exclusion.weight;
-        let has_quorum = before.attended_round() > exclusion.since && 3 * remaining > 2 * exclusion.weight;
-        if (drops_me || drops_many) && before.is_elector(&self.me()) && !has_quorum {
+        // Work that only another branch has counted shows that this peer was online.
+        let mut logbook = self.logbook.clone();
+        if let Some(attended) = before.last_attended_by(&self.me())
+            && logbook.time_of(attended.next()).is_some()
+        {
+            logbook.roll_back(&self.chain, attended);
+        }
+        if logbook.disputes_lapse(before, &self.me(), round, now, absence) {
             return Err("it drops members as absent, although this peer was online and was not let in. If the others are honest, run `murmur reclaim --give-up`; otherwise see `murmur reclaim --help`".into());
         }
         Ok(())

@@ -6,7 +6,8 @@
 //! - A peer proposes a lapse, or votes for it, only if a mark proves that the absence is long enough.
 //! - A peer refuses a decided record if a mark proves that its lapse is early. So a returning member never follows a chain that has
 //!   dropped it before its time.
-//! - A peer also refuses its own lapse, and large ones of others, if it was online, but no record counted it (R48). Only a quorum or its user can overrule that.
+//! - A peer also refuses its own lapse, and large ones of others, if it was online, but no record counted it (R48). That lasts
+//!   until records have counted it for nearly as long, or its user overrules it.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -27,6 +28,10 @@ const TOLERANCE_PARTS: u64 = 16;
 /// A proposer's own break counts for at most one in this many parts of the allowed absence. So the first member that returns after
 /// everybody's holiday does not drop all others.
 const BREAK_PARTS: u64 = 3;
+/// An elector that is shut out refuses lapses of more than one in this many parts of the electorate.
+const LAPSED_PARTS: u64 = 10;
+/// An exclusion for one in this many parts of the allowed absence is long: it outlasts the elector's admission.
+const LONG_EXCLUSION_PARTS: u64 = 16;
 
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Mark {
@@ -37,15 +42,17 @@ pub(crate) struct Mark {
 
 /// A time in which this elector was online without attending.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Exclusion {
+struct Exclusion {
     /// The last decided round when this peer noticed it.
-    pub since: Round,
+    since: Round,
     /// The electorate's weight then.
-    pub weight: u64,
+    weight: u64,
     /// The last time of day at which this peer was online.
     time: Micros,
-    /// Whether the user accepts a lapse all the same.
-    is_waived: bool,
+    /// The time for which this peer was left out, less that for which records have counted it since.
+    lost_time: Micros,
+    /// Whether records count this peer again.
+    is_admitted: bool,
 }
 
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
@@ -53,6 +60,8 @@ pub struct Logbook {
     /// Oldest first.
     marks: Vec<Mark>,
     exclusion: Option<Exclusion>,
+    /// The time of day at which the user has said that the others are honest.
+    waived_at: Option<Micros>,
     pub(crate) locks: Locks,
 }
 
@@ -77,6 +86,12 @@ impl Logbook {
         self.marks.iter().find(|mark| mark.round >= round).map(|mark| mark.time)
     }
 
+    /// The last time of day at which this peer knows that it has taken part, or tried to.
+    pub(crate) fn last_online(&self) -> Option<Micros> {
+        let marked = self.marks.last().map(|mark| mark.time);
+        self.exclusion.map(|one| one.time).max(marked)
+    }
+
     /// Keeps a mark if the last one is old enough, or if the mark `is_needed`.
     pub(crate) fn add(&mut self, mark: Mark, absence: Micros, is_needed: bool) {
         let is_close = |last: &Mark| last.time.abs_diff(mark.time) < absence / MARKS_PER_ABSENCE;
@@ -93,46 +108,76 @@ impl Logbook {
         self.marks.push(mark);
     }
 
-    /// Forgets the marks of a branch that this peer leaves.
-    pub(crate) fn roll_back(&mut self, fork: Round) {
-        self.marks.retain(|mark| mark.round <= fork);
+    /// Forgets the marks after round `fork`. This peer was online all the same, in a run whose state was `chain`.
+    pub(crate) fn roll_back(&mut self, chain: &ChainState, fork: Round) {
+        let dropped = self.marks.extract_if(.., |mark| mark.round > fork);
+        if let Some(time) = dropped.map(|mark| mark.time).max() {
+            self.exclude(chain, time);
+        }
         if let Some(exclusion) = &mut self.exclusion {
             exclusion.since = exclusion.since.min(fork);
         }
     }
 
-    /// Notes that this peer is online, and cannot attend. That is of no use after too long an absence.
-    pub(crate) fn note_exclusion(&mut self, chain: &ChainState, now: Micros, absence: Micros) {
-        let marked = self.marks.last().map(|mark| mark.time);
-        let last_online = self.exclusion.map(|one| one.time).or(marked);
-        if last_online.is_none_or(|time| now.saturating_sub(time) >= absence) {
-            return;
-        }
+    fn exclude(&mut self, chain: &ChainState, time: Micros) -> &mut Exclusion {
         let exclusion = self.exclusion.get_or_insert(Exclusion {
             since: chain.agreed.round,
             weight: chain.weight_since(Round(0)),
-            time: now,
-            is_waived: false,
+            time,
+            lost_time: 0,
+            is_admitted: false,
         });
-        if exclusion.time.abs_diff(now) >= absence / MARKS_PER_ABSENCE {
-            exclusion.time = now;
+        exclusion.time = exclusion.time.max(time);
+        exclusion.is_admitted = false;
+        exclusion
+    }
+
+    /// Notes that this peer has been online for the `lost_time`, and could not attend. That is of no use after too long an absence.
+    pub(crate) fn note_exclusion(&mut self, chain: &ChainState, now: Micros, lost_time: Micros, absence: Micros) {
+        if self
+            .last_online()
+            .is_some_and(|time| now.saturating_sub(time) < absence)
+        {
+            let exclusion = self.exclude(chain, now);
+            exclusion.lost_time = absence.min(exclusion.lost_time + lost_time);
         }
     }
 
-    pub(crate) fn end_exclusion(&mut self) {
-        self.exclusion = None;
+    /// Notes that a record has counted this peer's work of the `counted_time`.
+    pub(crate) fn note_admission(&mut self, counted_time: Micros) {
+        self.exclusion.take_if(|exclusion| {
+            exclusion.is_admitted = true;
+            exclusion.lost_time = exclusion.lost_time.saturating_sub(counted_time);
+            exclusion.lost_time == 0
+        });
     }
 
-    pub(crate) fn waive_exclusion(&mut self) {
-        if let Some(exclusion) = &mut self.exclusion {
-            exclusion.is_waived = true;
+    /// Accepts all lapses that an exclusion would refuse, for one allowed absence from `now`.
+    pub(crate) fn waive_exclusion(&mut self, now: Micros) {
+        self.waived_at = Some(now);
+    }
+
+    /// Whether the elector `me` was shut out, and so refuses the lapse of `round` in the record after the state `before`.
+    pub(crate) fn disputes_lapse(
+        &self,
+        before: &ChainState,
+        me: &PeerId,
+        round: Round,
+        now: Micros,
+        absence: Micros,
+    ) -> bool {
+        let Some(exclusion) = self.exclusion else { return false };
+        let is_waived = self.waived_at.is_some_and(|time| now.abs_diff(time) < absence);
+        if is_waived || now.saturating_sub(exclusion.time) >= absence || !before.is_elector(me) {
+            return false;
         }
-    }
-
-    /// Returns the present exclusion, unless this peer has been away for too long since.
-    pub(crate) fn exclusion(&self, now: Micros, absence: Micros) -> Option<Exclusion> {
-        let exclusion = self.exclusion?;
-        (!exclusion.is_waived && now.saturating_sub(exclusion.time) < absence).then_some(exclusion)
+        let remaining = before.weight_since(round);
+        let drops_me = before.last_attended_by(me) < Some(round);
+        let total = exclusion.weight.max(before.weight_since(Round(0)));
+        let drops_many = LAPSED_PARTS * (total - remaining) > total;
+        let has_quorum = before.attended_round() > exclusion.since && 3 * remaining > 2 * total;
+        let is_long = exclusion.lost_time >= absence / LONG_EXCLUSION_PARTS;
+        drops_me || (drops_many && !has_quorum && (is_long || !exclusion.is_admitted))
     }
 
     /// Returns the last round whose absentees this peer would drop. Its own breaks count in full if it `counts_breaks`.

@@ -58,6 +58,10 @@ pub enum Kind {
     ReceiptRequest = 22,
     /// A message with the member's answer.
     Receipt = 23,
+    /// A message in which an elector that is left out asks for its votes.
+    Appeal = 24,
+    /// An entry of a record: such appeals.
+    Appeals = 25,
 }
 
 /// A part of the agreed state that has a reserved account.
@@ -98,6 +102,8 @@ pub enum Part {
     Electorate = 16,
     /// The rounds without witnesses, and the work in them that awaits late audits.
     Unwitnessed = 20,
+    /// The returns, appeals and penalties that decide whose weight anchors the votes.
+    Anchoring = 21,
 }
 
 /// The first 31 bytes of a reserved account's id.
@@ -155,6 +161,8 @@ pub fn kind(join: &Join) -> Option<Kind> {
         Kind::Attestations,
         Kind::ReceiptRequest,
         Kind::Receipt,
+        Kind::Appeal,
+        Kind::Appeals,
     ];
     all.into_iter().find(|kind| *kind as View == join.slot.view)
 }

@@ -3,6 +3,7 @@
 use super::annex::{self, Kind, Part};
 use super::signatures;
 use crate::chain::checks::late_audits::SignedAttestation;
+use crate::chain::electorate::appeals::Appeal;
 use crate::chain::electorate::departures::Resignation;
 use crate::chain::membership::roster::Roster;
 use crate::chain::open::places::SignedApplication;
@@ -29,6 +30,7 @@ pub(crate) enum Entry<'a> {
     /// The results of an entry test.
     Applications(Vec<SignedApplication>),
     Roster(Roster),
+    Appeals(Vec<Appeal>),
     Resignation(Resignation),
     /// The members that have not attended this round leave the electorate.
     Lapse(Round),
@@ -65,6 +67,10 @@ impl<'a> Entry<'a> {
                 .filter(|all| is_exact(attestations_entry(slot.run, all)))
                 .map(Self::Attestations)
                 .ok_or("its attestations cannot be read"),
+            Some(kind @ Kind::Appeals) if rules.has_electorate() => content(change, kind)
+                .filter(|all| is_exact(appeals_entry(slot.run, all)))
+                .map(Self::Appeals)
+                .ok_or("its appeals cannot be read"),
             Some(kind @ Kind::Applications) if rules.can_open() => content(change, kind)
                 .filter(|all| applications_entry(slot.run, all) == *change)
                 .map(Self::Applications)
@@ -101,6 +107,7 @@ pub(crate) struct Entries<'a> {
     /// `None` unless the record ends an entry test, or calls one.
     pub applications: Option<Vec<SignedApplication>>,
     pub roster: Option<Roster>,
+    pub appeals: Vec<Appeal>,
     pub lapse: Option<Round>,
 }
 
@@ -119,6 +126,7 @@ impl<'a> Entries<'a> {
                 Entry::Applications(results) => all.applications = Some(results),
                 Entry::Roster(roster) => all.roster = Some(roster),
                 Entry::Resignation(request) => all.resignations.push(request),
+                Entry::Appeals(found) => all.appeals = found,
                 Entry::Lapse(round) => all.lapse = Some(round),
             }
         }
@@ -157,6 +165,11 @@ pub(crate) fn countersignatures_entry(run: RunId, all: &Vec<Countersignature>) -
 /// Returns the entry with these attestations, if there are any.
 pub(crate) fn attestations_entry(run: RunId, all: &Vec<SignedAttestation>) -> Option<Change> {
     (!all.is_empty()).then(|| entry(run, Kind::Attestations, Part::Unwitnessed, all))
+}
+
+/// Returns the entry with these appeals, if there are any.
+pub(crate) fn appeals_entry(run: RunId, all: &Vec<Appeal>) -> Option<Change> {
+    (!all.is_empty()).then(|| entry(run, Kind::Appeals, Part::Anchoring, all))
 }
 
 /// Returns the entry with these reports, if there are any.

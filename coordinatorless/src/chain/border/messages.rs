@@ -6,6 +6,7 @@ use super::annex::{self, Kind};
 use super::signatures;
 use crate::chain::checks::late_audits::{Attestation, SignedAttestation};
 use crate::chain::checks::receipts::{Receipt, ReceiptRequest};
+use crate::chain::electorate::appeals::Appeal;
 use crate::chain::electorate::departures::Resignation;
 use crate::chain::electorate::reclaim::Mandate;
 use crate::chain::membership::roster::Roster;
@@ -51,6 +52,7 @@ pub(crate) enum Message<'a> {
     Report(SignedReport),
     Application(Box<SignedApplication>),
     Roster(Roster),
+    Appeal(Appeal),
     /// The signer asks to leave the electorate.
     Resignation,
     /// A kind of a later release.
@@ -127,9 +129,16 @@ impl<'a> Message<'a> {
                 let opinion = annex::open(join, kind).filter(|one: &Opinion| one.slot.run == run);
                 opinion.map(Self::Opinion)
             }
-            Some(Kind::Resignation | Kind::Lapse) if !rules.has_electorate() => Some(Self::Unknown),
+            Some(Kind::Resignation | Kind::Lapse | Kind::Appeal | Kind::Appeals) if !rules.has_electorate() => {
+                Some(Self::Unknown)
+            }
             Some(kind @ Kind::Resignation) => annex::open(join, kind).map(|_: Round| Self::Resignation),
-            Some(Kind::Lapse) => None,
+            Some(kind @ Kind::Appeal) => Some(Self::Appeal(Appeal {
+                elector: signer,
+                last_seen: annex::open(join, kind)?,
+                signature,
+            })),
+            Some(Kind::Lapse | Kind::Appeals) => None,
             Some(
                 Kind::Enactment
                 | Kind::Sums
@@ -164,6 +173,13 @@ impl Resignation {
     /// Writes a [`Message::Resignation`] in this round.
     pub fn body(run: RunId, round: Round) -> Body {
         Body::Join(annex::wrap(run, Kind::Resignation, &round))
+    }
+}
+
+impl Appeal {
+    /// Writes a [`Message::Appeal`].
+    pub fn body(run: RunId, last_seen: Round) -> Body {
+        Body::Join(annex::wrap(run, Kind::Appeal, &last_seen))
     }
 }
 

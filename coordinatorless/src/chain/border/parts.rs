@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::annex::{self, Part};
 use crate::chain::checks::late_audits::Unwitnessed;
 use crate::chain::electorate::Electorate;
+use crate::chain::electorate::anchoring::Anchoring;
 use crate::chain::membership::stall::Stall;
 use crate::chain::money::ledger::Ledger;
 use crate::chain::money::standing::Standing;
@@ -63,6 +64,7 @@ parts! {
     Waivers: Waivers, waivers, set_waivers;
     Countersigners: Vec<Countersigners>, countersigners, set_countersigners;
     Electorate: Electorate, electorate, set_electorate;
+    Anchoring: Anchoring, anchoring, set_anchoring;
     Unwitnessed: Unwitnessed, unwitnessed, set_unwitnessed;
 }
 

@@ -419,7 +419,8 @@ impl ChainState {
             .get(&span.member)
             .and_then(|account| account.provisional.last());
         if last_grant.is_none_or(|grant| grant.round < span.first) {
-            return false;
+            // A lone member's jury can void invented work. Verdicts on it must earn nothing afterwards either.
+            return self.has_open_rules() && self.may_get_verdicts(span);
         }
         let account = self.ledger.open(span.member);
         if let Some(until) = span.cleared_until(electors) {
@@ -438,6 +439,15 @@ impl ChainState {
             findings.retain(|(id, round)| *round >= span.first && electors.weight_of(id) > 0);
         }
         span.first <= span.last
+    }
+
+    /// Whether a round of this span is still open to ordinary audits, or disputed.
+    fn may_get_verdicts(&self, span: &Span) -> bool {
+        let auditable = self.agreed.auditable_rounds.iter().map(|open| open.round);
+        let disputed = self.agreed.disputes.iter().map(|open| open.round);
+        auditable
+            .chain(disputed)
+            .any(|round| (span.first..=span.last).contains(&round))
     }
 
     /// Takes the grants that must not vest out of their accounts. The caller puts them back. Later grants wait too, since a

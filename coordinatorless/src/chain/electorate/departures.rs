@@ -72,10 +72,12 @@ impl ChainState {
     }
 
     /// Returns the earliest round whose lapse removes all members that have not attended `round`; `None` if there are none, or if
-    /// others with a third of the electorate protest.
+    /// a third of the remaining weight protests. Protests count only if a third of the electorate remains.
     pub(crate) fn lapse_before(&self, round: Round) -> Option<Round> {
         let electorate = self.ledger.shared_electorate();
-        if electorate.is_third(|one| one.protests && one.attended >= round) {
+        let remaining = self.weight_since(round);
+        let protesting = electorate.weight(|one| one.protests && one.attended >= round);
+        if 3 * remaining >= electorate.total() && 3 * protesting >= remaining {
             return None;
         }
         let first_missed = electorate

@@ -37,14 +37,20 @@ impl ChainState {
         let electorate = self.ledger.shared_electorate();
         finding == Finding::Match
             || self.is_backed(&open.votes, &[finding])
-            || electorate.is_quorum(|one| self.is_voter(&one.id))
+            || self.is_quorum_present()
             || NEWCOMER_PARTS * electorate.weight(|one| one.id == open.member) < electorate.total()
     }
 
+    fn is_quorum_present(&self) -> bool {
+        let is_present = self.presence();
+        self.ledger.shared_electorate().is_quorum(|one| is_present(&one.id))
+    }
+
     /// Whether the other voters hold a third of the electorate, so that they could convict this member.
-    fn can_judge(&self, member: PeerId) -> bool {
+    pub(in crate::chain) fn can_judge(&self, member: PeerId) -> bool {
         let electorate = self.ledger.shared_electorate();
-        electorate.is_third(|one| one.id != member && self.is_voter(&one.id))
+        let is_present = self.presence();
+        electorate.is_third(|one| one.id != member && is_present(&one.id))
     }
 
     /// Whether a member is a recent suspect that the voters cannot convict. One with a third of the electorate is its own witness.
@@ -75,7 +81,7 @@ impl ChainState {
             _ if !self.has_electorate() => true,
             Some(Finding::Match) => false,
             Some(_) => self.can_judge(open.member),
-            None => is_accused() || self.ledger.shared_electorate().is_quorum(|one| self.is_voter(&one.id)),
+            None => is_accused() || self.is_quorum_present(),
         }
     }
 
@@ -115,7 +121,10 @@ impl ChainState {
             self.convict(member, round, why, notices);
         } else {
             if electorate.suspects.len() >= MAX_SUSPECTS {
-                electorate.suspects.remove(0);
+                // A cheat must not displace its own entry by accusing further keys, so the lightest suspect goes.
+                let weight = |at: &usize| electorate.worker(&electorate.suspects[*at].id).map(|one| one.weight);
+                let lightest = (0..MAX_SUSPECTS).min_by_key(weight).unwrap_or(0);
+                electorate.suspects.remove(lightest);
             }
             electorate.suspects.push(suspect);
         }

@@ -185,14 +185,7 @@ impl ChainState {
     fn with_leader(&self, config: &RunConfig, leader: PeerId, number: u32) -> Self {
         let mut next = self.clone();
         let mut electorate = self.ledger.electorate().unwrap_or_default();
-        let worker = electorate.enroll(self, leader);
-        next.ledger.open(leader).signer = worker.signer;
-        next.admit(
-            leader,
-            worker.vrf_key,
-            self.agreed.round.next(),
-            config.verification.accumulator_zero,
-        );
+        next.readmit(config, leader);
         for member in next.agreed.members.iter_mut().filter(|one| one.id != leader) {
             member.weightless_until = self.agreed.round;
         }

@@ -9,12 +9,12 @@ use crate::chain::state::ChainState;
 use crate::types::*;
 
 /// A voter that has delivered nothing for this many rounds is no witness, because it may be unable to compute.
-const SILENT_ROUNDS: u64 = 16;
+pub(super) const SILENT_ROUNDS: u64 = 16;
 
-/// A voter that may have missed a round.
-struct Silent {
-    votes: u128,
-    weight: u128,
+/// A voter's votes, and its weight in the electorate.
+pub(super) struct Stake {
+    pub votes: u128,
+    pub weight: u128,
 }
 
 impl ChainState {
@@ -23,34 +23,40 @@ impl ChainState {
         let electorate = self.ledger.shared_electorate();
         let mut named = 0;
         let mut silent = Vec::new();
-        for elector in electorate.electors() {
+        let is_present = self.presence();
+        for elector in electorate.electors().filter(|one| is_present(&one.id)) {
             let votes = self.votes_of(&elector.id);
             let departs =
                 |change: &Change| matches!(change, Change::Leave(_, id, _) | Change::Evict(id) if *id == elector.id);
-            let has_worked_lately = elector.attended.0 + SILENT_ROUNDS > self.agreed.round.0;
             if self.is_named_witness(record, &elector.id) {
                 named += elector.weight;
-            } else if votes > 0 && has_worked_lately && !record.changes.iter().any(departs) {
-                silent.push(Silent {
+            } else if !record.changes.iter().any(departs) {
+                silent.push(Stake {
                     votes: votes.into(),
                     weight: elector.weight.into(),
                 });
             }
         }
-        let unnamed = least_present_weight(silent, (self.all_votes() / 3).into());
+        let unnamed = least_remaining_weight(silent, (self.all_votes() / 3).into());
         3 * (named + unnamed) >= electorate.total()
     }
 
     /// Whether a member should expect a late audit of its work in the round in progress.
     #[doc(hidden)]
     pub fn expects_late_audit(&self, member: &PeerId) -> bool {
-        let has_witnesses = self.ledger.shared_electorate().is_third(|one| self.is_voter(&one.id));
+        let is_present = self.presence();
+        let has_witnesses = self.ledger.shared_electorate().is_third(|one| is_present(&one.id));
         !has_witnesses || self.awaits_judges(member) || self.unaudited_from(member).is_some()
     }
 
     /// Whether the work in the next record adds to the weights of this electorate. A silent voter cannot protest, and does not count.
     pub(super) fn gives_weight(&self, record: &Record, electorate: &Electorate) -> bool {
-        let is_witness = |one: &Worker| self.is_named_witness(record, &one.id) && !one.protests;
+        // Voters could otherwise provoke protests by day, and so let only their nights count.
+        if electorate.is_third(|one| one.protests) {
+            return false;
+        }
+        let is_present = self.presence();
+        let is_witness = |one: &Worker| self.is_named_witness(record, &one.id) && !one.protests && is_present(&one.id);
         if electorate.electors().filter(|one| is_witness(one)).count() == 1 {
             // One of two or three equal friends must not outgrow the others in a night.
             electorate.is_quorum(is_witness)
@@ -61,8 +67,20 @@ impl ChainState {
 
     /// Whether a record counts this voter's commit, or cannot be decided without its votes.
     fn is_named_witness(&self, record: &Record, id: &PeerId) -> bool {
-        self.is_voter(id)
-            && (contribution_of(&record.contributions, id).is_some() || 3 * self.votes_of(id) >= self.all_votes())
+        contribution_of(&record.contributions, id).is_some() || 3 * self.votes_of(id) >= self.all_votes()
+    }
+
+    /// Returns a test for the electors that can audit and be heard in the next round: they have worked lately, vote, and anchor the votes.
+    pub(super) fn presence(&self) -> impl Fn(&PeerId) -> bool {
+        let anchoring = self.ledger.anchoring().unwrap_or_default();
+        let electorate = self.ledger.shared_electorate();
+        move |id| {
+            let has_worked_lately = |one: &Worker| one.attended.0 + SILENT_ROUNDS > self.agreed.round.0;
+            self.votes_of(id) > 0
+                && electorate
+                    .worker(id)
+                    .is_some_and(|one| has_worked_lately(one) && self.is_anchor(&anchoring, one))
+        }
     }
 
     fn votes_of(&self, id: &PeerId) -> u64 {
@@ -78,10 +96,10 @@ impl ChainState {
 }
 
 /// Returns the weight that is left if the `missing` votes are those with the most weight behind them.
-fn least_present_weight(mut silent: Vec<Silent>, mut missing: u128) -> u64 {
-    silent.sort_by(|one, other| (other.weight * one.votes).cmp(&(one.weight * other.votes)));
+pub(super) fn least_remaining_weight(mut voters: Vec<Stake>, mut missing: u128) -> u64 {
+    voters.sort_by(|one, other| (other.weight * one.votes).cmp(&(one.weight * other.votes)));
     let mut present = 0;
-    for voter in silent {
+    for voter in voters {
         let absent = missing.min(voter.votes);
         missing -= absent;
         present += voter.weight * (voter.votes - absent) / voter.votes;
@@ -95,9 +113,9 @@ mod tests {
 
     #[test]
     fn heavy_electors_with_few_votes_count_as_missing() {
-        let silent = || Vec::from([(20, 10), (10, 60), (20, 20)].map(|(votes, weight)| Silent { votes, weight }));
+        let silent = || Vec::from([(20, 10), (10, 60), (20, 20)].map(|(votes, weight)| Stake { votes, weight }));
         assert_eq!(
-            [0, 10, 34, 50].map(|missing| least_present_weight(silent(), missing)),
+            [0, 10, 34, 50].map(|missing| least_remaining_weight(silent(), missing)),
             [90, 30, 8, 0]
         );
     }

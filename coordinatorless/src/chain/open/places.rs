@@ -248,9 +248,13 @@ impl ChainState {
         self.grant_waivers(config);
         // A key that has joined for a waiver may not get one, and the next test may be far off.
         let is_strict = results.is_some() || (self.rules(config).tests_on_request() && !self.is_idle(config));
+        let appellants = self.appellants();
         let is_unfounded = |id: &PeerId| {
             let is_due = || self.is_on_probation(id) || (is_strict && self.needs_test(config, id));
-            number_of(&self.agreed.weights, id) == 0 && number_of(&efforts.tested, id) == 0 && is_due()
+            number_of(&self.agreed.weights, id) == 0
+                && number_of(&efforts.tested, id) == 0
+                && !appellants.contains(id)
+                && is_due()
         };
         let (unfounded, others): (Vec<PeerId>, Vec<PeerId>) = self.active().partition(is_unfounded);
         for id in unfounded.into_iter().filter(|_| !others.is_empty()) {

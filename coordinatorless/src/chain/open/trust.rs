@@ -85,12 +85,14 @@ impl ChainState {
     }
 
     /// Begins the rules of an open run, if its settings have just opened it. It trusts its founders, its guests, and all that have worked,
-    /// except members on probation.
+    /// except members on probation and those of which the electorate knows no work.
     pub(in crate::chain) fn follow_opening(&mut self, first: &RunConfig) {
         if !self.rules(first).can_open() || !self.is_open(first) || self.has_open_rules() {
             return;
         }
-        let is_unconfirmed = |id: &PeerId| self.member(id).is_some() && self.is_on_probation(id);
+        let lacks_witnesses = |id: &PeerId| self.has_electorate() && self.last_attended_by(id).is_none();
+        let is_unconfirmed =
+            |id: &PeerId| (self.member(id).is_some() && self.is_on_probation(id)) || lacks_witnesses(id);
         let worked = (self.ledger.members()).filter(|account| account.tokens > 0 && !is_unconfirmed(&account.id));
         let mut trusted: Vec<PeerId> = (worked.map(|account| account.id))
             .chain(first.genesis.iter().map(|founder| founder.id))
@@ -141,8 +143,10 @@ impl ChainState {
         let mut weights = self.agreed.weights.clone();
         if self.has_open_rules() {
             let own = self.confirmed_weights(config, &self.agreed.members, self.agreed.round.next(), &[]);
+            // Summers choose whose work counts, so a small member must not hold their seats either.
+            let own = self.anchor_votes(config, own.voters);
             for (id, weight) in &mut weights {
-                *weight = number_of(&own.voters, id).max(1);
+                *weight = number_of(&own, id).max(1);
             }
         }
         weights

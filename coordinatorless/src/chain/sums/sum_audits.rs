@@ -315,7 +315,7 @@ impl ChainState {
             match signed.report {
                 Report::Verdict { slot, slice, finding } => audits.add_vote(signed.voter, (slot, slice), finding, now),
                 Report::Double(both) if audits.add_double(both.0.commit.slot, both.0.member) => {
-                    self.punish_double(config, &both.0, now, notices);
+                    self.punish_double(config, &both, now, notices);
                 }
                 Report::Double(_) => {}
             }
@@ -334,11 +334,23 @@ impl ChainState {
         });
     }
 
-    fn punish_double(&mut self, config: &RunConfig, one: &Contribution, now: Round, notices: &mut Vec<Notice>) {
+    pub(in crate::chain) fn punish_double(
+        &mut self,
+        config: &RunConfig,
+        both: &(Contribution, Contribution),
+        now: Round,
+        notices: &mut Vec<Notice>,
+    ) {
+        let (one, other) = both;
         let (member, round) = (one.member, one.commit.slot.round);
         self.ledger.void(member, round);
         let reason = format!("it signed two commits for round {round}, so this round is not paid");
         notices.push(rejected(member, DOUBLED, reason));
+        // Voters with a quorum can show an honest member two histories, in each of which it commits.
+        let had_witnesses = self.can_judge(member) && !self.unwitnessed().gaps.contains(round);
+        if self.is_elector(&member) && (one.commit.parent != other.commit.parent || !had_witnesses) {
+            return;
+        }
         let why = "it showed summers other work than the record counts, and had two more strikes";
         strike(self, config, now, member, round, why, notices);
     }

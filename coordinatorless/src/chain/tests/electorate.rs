@@ -1,6 +1,9 @@
 //! The electorate (R44 to R46).
 
+mod anchoring;
+mod exclusion;
 mod late_audits;
+mod night;
 mod reclaim;
 mod search;
 mod swarm;
@@ -376,8 +379,9 @@ fn a_protest_keeps_the_weights() {
 
 #[test]
 fn only_protests_of_a_third_prevent_a_lapse() {
-    for (protesters, lapses) in [(vec![3], true), (vec![2, 3], false)] {
-        let mut swarm = friends(&[]);
+    for (protesters, lapses) in [(vec![3], true), (vec![2], false), (vec![2, 3], false)] {
+        let mut swarm = Swarm::new(&[4, 4, 5, 2], 4, |_| {});
+        swarm.play(12);
         swarm.protesters = protesters;
         swarm.keep(&[2, 3], Exit::SignOff);
         swarm.play(20);

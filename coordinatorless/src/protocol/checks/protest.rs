@@ -1,7 +1,7 @@
 //! Decides whether this elector protests in its commits, because the voters leave out too much work (R48).
 //!
-//! A round is *unfair* if it leaves out this peer, or electors with a third of the weight that have asked to take part. Liars cannot
-//! feign the second case alone. A slow connection causes a protest too, which costs no points and no training.
+//! A round is *unfair* if it leaves out this peer, an overdue appeal, or electors with a third of the weight that have asked to take part.
+//! Liars cannot feign the last two cases alone. A slow connection causes a protest too, which costs no points and no training.
 
 use crate::chain::ChainState;
 use crate::protocol::context::Context;
@@ -46,6 +46,7 @@ impl Protest {
         before: &ChainState,
         record: &Record,
         has_asked: impl Fn(&PeerId) -> bool,
+        omits_appeal: bool,
     ) {
         let me = ctx.me();
         if ctx.is_server || ctx.leaving || !before.is_elector(&me) {
@@ -55,7 +56,7 @@ impl Protest {
         let is_left_out = |id: &PeerId| record.contributions.binary_search_by_key(id, |one| one.member).is_err();
         let refused = electors.iter().filter(|(id, _)| has_asked(id) && is_left_out(id));
         let refused_weight: u64 = refused.map(|(_, weight)| weight).sum();
-        if is_left_out(&me) || 3 * refused_weight >= electors.total() {
+        if is_left_out(&me) || omits_appeal || 3 * refused_weight >= electors.total() {
             self.score = PROTEST_SCORE.min(self.score + UNFAIR_SCORE);
         } else {
             self.score = self.score.saturating_sub(1);

@@ -78,10 +78,18 @@ impl Pool {
             .retain(|_, evidence| chain.check_evidence(evidence, scheme).is_ok());
     }
 
+    /// Whether this peer wants to be a member, or to remain one.
+    pub fn wants_place(&self, ctx: &Context) -> bool {
+        let has_left = ctx.leaving || ctx.is_through() || ctx.chain.has_ended(&ctx.config) || ctx.is_outdated();
+        !has_left && (self.join.is_some() || ctx.is_member(&ctx.me()))
+    }
+
     /// This peer's request to join; `None` if it does not want to be a member.
     pub fn own_request(&self, ctx: &Context) -> Option<Join> {
-        let has_left = ctx.leaving || ctx.is_through() || ctx.chain.has_ended(&ctx.config) || ctx.is_outdated();
-        let payout_address = self.join.clone().filter(|_| !has_left)?;
+        if !self.wants_place(ctx) {
+            return None;
+        }
+        let payout_address = self.join.clone()?;
         let slot = Slot {
             round: ctx.chain.agreed.round,
             ..ctx.slot()

@@ -133,6 +133,7 @@ impl State {
         self.note_attendance(record);
         self.censorship
             .on_record(&self.ctx, record, self.pool.own_verdicts(&self.ctx));
+        self.appeals.on_record(&self.ctx, record, &mut self.out);
         self.judge_fairness(&before, record);
         self.ctx.history.insert(round, (before, decided.clone()));
         while self.ctx.history.len() as u64 > history_window(&self.ctx.config) {
@@ -223,6 +224,7 @@ impl State {
             self.move_deadline();
             self.ctx.model = Some(model_root);
             self.continue_late_audits();
+            self.consider_appeal();
             if self.ctx.is_sliced() {
                 self.contributions.hold_commits(&self.ctx);
                 self.fetch_pieces(None);
@@ -379,7 +381,7 @@ impl State {
         self.reclaiming.on_rollback(round);
         self.ctx.history.split_off(&round.next());
         let mut logbook = self.ctx.logbook.clone();
-        logbook.roll_back(round);
+        logbook.roll_back(&fork, round);
         self.keep_logbook(logbook);
         self.ctx.chain = fork;
         self.ctx.model = None;

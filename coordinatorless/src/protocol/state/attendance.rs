@@ -24,7 +24,7 @@ pub(in crate::protocol) struct Attendance {
     signed: Option<Mark>,
     /// The time at which a record first counted a commit of this process.
     attends_since: Option<Micros>,
-    /// The time since which this process has run without attending.
+    /// The time since which this process has run without attending, and without noting that in the logbook.
     uncounted_since: Option<Micros>,
     has_warned: bool,
     /// The number of records in a row that have come before this peer had the model of their round.
@@ -93,11 +93,12 @@ impl State {
             return;
         }
         self.attendance.attends_since.get_or_insert(ctx.now);
-        self.attendance.uncounted_since = None;
+        let since = self.attendance.uncounted_since.replace(ctx.now).unwrap_or(ctx.now);
         self.attendance.has_warned = false;
         let mut logbook = ctx.logbook.clone();
-        logbook.end_exclusion();
         if let Some(mark) = signed.filter(|mark| mark.round == record.slot.round) {
+            let timing = &ctx.settings.timing;
+            logbook.note_admission((ctx.now - since).min(micros(timing.collect_secs + timing.fetch_secs)));
             // The time of an absence that makes points wait must be known even if this peer stops soon.
             let is_undated = |id: &PeerId| {
                 let attended = ctx.chain.last_attended_by(id).unwrap_or_default();
@@ -124,7 +125,17 @@ impl State {
         let had_time = began.is_some_and(|at| ctx.now >= at + micros(ctx.settings.timing.train_secs));
         let was_slow = had_time && !has_asked(&ctx.me());
         if !catches_up && !was_slow && record.work().next().is_some() {
-            self.protest.on_record(ctx, before, record, has_asked);
+            self.protest
+                .on_record(ctx, before, record, has_asked, self.appeals.is_overdue());
+        }
+    }
+
+    /// Counts the round in progress towards an appeal, if this peer wants to train. It has just got that round's model.
+    pub(in crate::protocol) fn consider_appeal(&mut self) {
+        let ctx = &self.ctx;
+        let wants_work = !ctx.is_server && self.wanted_leader().is_none() && !self.censorship.stops_attendance(ctx);
+        if wants_work && ctx.chain.is_elector(&ctx.me()) && self.pool.wants_place(ctx) {
+            self.appeals.on_ready(ctx, &mut self.out);
         }
     }
 
@@ -144,7 +155,8 @@ impl State {
             );
         }
         let mut logbook = ctx.logbook.clone();
-        logbook.note_exclusion(&ctx.chain, ctx.time_of_day(), ctx.allowed_absence());
+        self.attendance.uncounted_since = Some(ctx.now);
+        logbook.note_exclusion(&ctx.chain, ctx.time_of_day(), patience, ctx.allowed_absence());
         self.keep_logbook(logbook);
     }
 

@@ -63,6 +63,7 @@ impl State {
                 self.receipts.on_request(&self.ctx, signer, request, &mut self.out)
             }
             Message::Receipt(receipt) => self.late_audits.on_receipt(&self.ctx, signer, receipt, &mut self.out),
+            Message::Appeal(appeal) => self.appeals.on_appeal(&self.ctx, appeal),
             Message::Mandate(_) if from == signer => self.on_mandate(signed),
             Message::Report(report) => self.sum_reports.on_report(&self.ctx, report, &mut self.out),
             Message::Application(one) if one.application.is_request() => {

@@ -163,6 +163,7 @@ impl State {
             + self.leaving.load()
             + self.audits.load()
             + self.late_audits.load()
+            + self.appeals.load()
             + self.receipts.load()
             + self.speed_tests.load()
             + self.entry_test.load()

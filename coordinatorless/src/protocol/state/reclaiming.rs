@@ -61,7 +61,7 @@ impl State {
             self.reclaiming.order = Some((order, self.ctx.now));
         } else {
             let mut logbook = self.ctx.logbook.clone();
-            logbook.waive_exclusion();
+            logbook.waive_exclusion(self.ctx.time_of_day());
             self.protest.waive();
             self.keep_logbook(logbook);
         }

@@ -1,15 +1,16 @@
 //! Tests with a member that stays alone for a night, and then shuts its three friends out (R48).
 
 use super::World;
-use crate::chain::ChainState;
-use crate::config::PROTOCOL;
+use crate::chain::border::{Entries, Message};
+use crate::chain::{ChainState, subject};
+use crate::config::{PROTOCOL, Rules};
 use crate::protocol::event::{Effect, Event};
 use crate::protocol::step::Input;
 use crate::sim::adversary::{Adversary, LiarContext, LiarKind};
 use crate::sim::conditions::Conditions;
 use crate::sim::scenario::Scenario;
 use crate::types::*;
-use crate::wire::Body;
+use crate::wire::{Body, Signed};
 
 const FRIENDS: [usize; 3] = [0, 1, 2];
 const CENSOR: usize = 3;
@@ -24,11 +25,30 @@ enum Censor {
     Updates,
     /// The censor hears commits only in every eighth round, and so keeps most of the votes.
     MostCommits,
+    /// The censor keeps one friend's requests and appeals out of the records, and lets the others in.
+    OneFriend(PeerId),
+}
+
+impl Censor {
+    /// Whether the censor ignores this message, because it would give the friends their votes.
+    fn refuses_admission(self, message: &Signed) -> bool {
+        let rules = Rules::of(PROTOCOL);
+        match (self, &message.body) {
+            (Self::OneFriend(victim), Body::Join(_)) => message.signer == victim,
+            (Self::OneFriend(victim), Body::Proposal(proposal)) => {
+                let entries = Entries::of(&proposal.record, rules).unwrap();
+                !entries.appeals.is_empty() || entries.membership.iter().any(|one| subject(one) == victim)
+            }
+            (Self::Commits | Self::MostCommits, _) => matches!(Message::read(message, rules), Ok(Message::Appeal(_))),
+            _ => false,
+        }
+    }
 }
 
 impl Adversary for Censor {
     fn on_event(&mut self, _: &mut LiarContext<'_>, event: Event) -> Vec<Event> {
         match &event {
+            Event::Message { message, .. } if self.refuses_admission(message) => Vec::new(),
             Event::Message { message, .. }
                 if matches!(
                     (*self, &message.body),
@@ -220,4 +240,19 @@ fn an_elector_that_is_seldom_counted_protests_until_the_rounds_are_fair() {
     world.set_attack(CENSOR, Box::new(Censor::Nothing));
     world.pass(700);
     assert!(!world.tip(CENSOR).is_protesting(&world.id(0)));
+}
+
+#[test]
+fn an_elector_protests_for_a_friend_whose_appeal_is_left_out() {
+    let mut world = World::after_night(Censor::Nothing);
+    world.set_attack(CENSOR, Box::new(Censor::OneFriend(world.id(0))));
+    world.wake(&[0, 1]);
+    world.pass(500);
+    let before = world.tip(1);
+    assert!(before.is_protesting(&world.id(1)) && !before.is_active(&world.id(0)));
+    world.pass(ABSENCE_SECS);
+    assert!(world.tip(1).is_elector(&world.id(0)), "the protest stops the lapse");
+    world.set_attack(CENSOR, Box::new(Censor::Nothing));
+    world.pass(700);
+    assert!(!world.tip(1).is_protesting(&world.id(1)) && world.tip(1).is_active(&world.id(0)));
 }

@@ -136,12 +136,16 @@ fn work_that_stays_hidden_expires_unpaid() {
     let mut swarm = after_a_night(&[]);
     swarm.keep(&ALL, Exit::SignOff);
     swarm.play(8);
-    swarm.chain.agreed.round = Round(8640);
+    // Longer leaps would leave the rounds without witnesses.
+    while swarm.chain.agreed.round < Round(8640) {
+        swarm.chain.agreed.round = Round(8639.min(swarm.chain.agreed.round.0 + 15));
+        swarm.play(1);
+    }
     swarm.play(12);
     let unpaid = |swarm: &Swarm| swarm.chain.ledger.get(&swarm.id(3)).unwrap().unpaid;
     assert_eq!(unpaid(&swarm), 0);
     swarm.play(60);
-    assert!(unpaid(&swarm) >= 40 * 64 && final_points(&swarm, 3) <= final_points(&swarm, 0) * 11 / 10);
+    assert!(unpaid(&swarm) >= 40 * 64 && final_points(&swarm, 3) <= final_points(&swarm, 0) * 103 / 100);
     assert_eq!(swarm.chain.unwitnessed(), Default::default());
 }
 

@@ -22,7 +22,7 @@ pub struct Swarm {
     pub config: Rc<RunConfig>,
     pub keys: Rc<Vec<Keys>>,
     /// The batches that each member trains in a round.
-    batches: Vec<u64>,
+    pub batches: Vec<u64>,
     pub locks: Vec<Locks>,
     pub chain: ChainState,
     pub last_record: Option<Rc<Record>>,
