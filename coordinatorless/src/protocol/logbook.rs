@@ -71,10 +71,13 @@ impl Logbook {
     /// # Errors
     /// The store cannot be read.
     pub fn read(store: &Store) -> Result<Self, StoreError> {
-        let stored = store.meta_get(KEY)?;
-        Ok(stored
-            .and_then(|bytes| Self::from_canonical(&bytes).ok())
-            .unwrap_or_default())
+        let Some(bytes) = store.meta_get(KEY)? else {
+            return Ok(Self::default());
+        };
+        Ok(Self::from_canonical(&bytes).unwrap_or_else(|_| {
+tracing::warn!("this peer cannot read its notes of attended rounds and signed statements, and begins new ones. Until it has worked again, it cannot notice an early lapse, so compare `murmur status` with another member");
+Self::default()
+}))
     }
 
     pub(crate) fn write(&self, store: &Store) -> Result<(), StoreError> {
