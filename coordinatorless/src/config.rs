@@ -169,7 +169,7 @@ settings! {
         /// A member's work adds to its voting weight after this many rounds.
         // Weight counts the tokens that the member trained on (R5).
         pub weight_delay: u64 = 4, within 1..=1 << 16;
-        /// A member's voting weight comes from its work in this many rounds. Older work gives no votes.
+        /// A member's voting weight comes from its work in this many rounds. Older work gives votes only by anchoring.
         pub weight_window: u64 = 16, within 1..=1 << 16;
         /// The others remove a member that they have not heard for this many rounds. It may join again.
         // See eviction (R15).

@@ -412,7 +412,7 @@ impl ChainState {
         rounds.clamp(*KEPT_ROUNDS.start(), *KEPT_ROUNDS.end())
     }
 
-    /// Drops the rounds of a span that are cleared or `expired`. Returns whether points still wait for it.
+    /// Drops the rounds of a span that are cleared or `expired`. Returns whether the span is still needed.
     fn shorten_span(&mut self, span: &mut Span, gaps: &Gaps, electors: &Voters, expired: Round) -> bool {
         let last_grant = self
             .ledger
