@@ -10,7 +10,7 @@ use observer::end::RunEnded;
 use observer::events::{Entry, Event, EventLog};
 use observer::output::{describe, exit_code, quoted, ruined};
 
-use super::phase::Outcome;
+use super::phase::{Outcome, Phase, Reason};
 use super::shared::Shared;
 use crate::peer::remedy;
 use crate::peer::reporter::ASK_THE_OTHERS;
@@ -44,7 +44,8 @@ impl Summary {
             let mut ruin = ruin(shared, &last);
             let model = newest_model(&last, &shared.peer.store);
             let reached = last.model.zip(shared.machine.invocation.last_round);
-            if let Some(mut end) = RunEnded::of(&last.chain, config, &shared.peer.keys.id(), model) {
+            let end = RunEnded::of(&last.chain, config, &shared.peer.keys.id(), model);
+            if let Some(mut end) = end.filter(|end| !can_wait(shared.machine.phase(), end)) {
                 end.ruin = ruin.take();
                 end.write(shared.peer.dir.path())?;
                 log.log(Entry::RunEnded(end))?;
@@ -96,6 +97,11 @@ impl Summary {
         }
         self.result
     }
+}
+
+/// Whether a peer goes to rest before it has the final model, and can fetch that afterwards, because the members must meet again.
+fn can_wait(phase: Phase, end: &RunEnded) -> bool {
+    matches!(phase, Phase::Leaving(_, Reason::Schedule)) && end.awaits_members && end.model_root.is_none()
 }
 
 /// Describes how the peer's last model is ruined, if it is.
@@ -151,5 +157,22 @@ fn must_know_protocol(chain: &ChainState, first: &RunConfig) -> Result<()> {
         found if found > PROTOCOL => Err(anyhow!(ConfigError::Protocol { found }))
             .context("this peer stops, and keeps its points; after the update, start it again with `murmur join`"),
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::phase::Role;
+    use super::*;
+
+    #[test]
+    fn a_rest_before_the_final_model_does_not_end_the_peer() {
+        let text = r#"{"round": 44, "trained_round": 32, "tokens": 4000, "points": 32, "unproven_points": 0, "contested": true, "awaits_members": true}"#;
+        let mut end: RunEnded = serde_json::from_str(text).unwrap();
+        let resting = Phase::Leaving(Role::Trainer, Reason::Schedule);
+        assert!(can_wait(resting, &end));
+        assert!(!can_wait(Phase::Running(Role::Trainer), &end));
+        end.model_root = Some(Hash::default());
+        assert!(!can_wait(resting, &end));
     }
 }
