@@ -24,7 +24,13 @@ impl ChainState {
         let mut named = 0;
         let mut silent = Vec::new();
         let is_present = self.presence();
-        for elector in electorate.electors().filter(|one| is_present(&one.id)) {
+        // A voter with a veto has checked the record. But if it has had to appeal, it may be unable to audit work.
+        let has_work = record.work().next().is_some();
+        let has_checked = |id: &PeerId| self.has_veto(id) && !(has_work && self.has_appealed(id));
+        for elector in electorate
+            .electors()
+            .filter(|one| is_present(&one.id) || has_checked(&one.id))
+        {
             let votes = self.votes_of(&elector.id);
             let departs =
                 |change: &Change| matches!(change, Change::Leave(_, id, _) | Change::Evict(id) if *id == elector.id);
@@ -67,7 +73,11 @@ impl ChainState {
 
     /// Whether a record counts this voter's commit, or cannot be decided without its votes.
     fn is_named_witness(&self, record: &Record, id: &PeerId) -> bool {
-        contribution_of(&record.contributions, id).is_some() || 3 * self.votes_of(id) >= self.all_votes()
+        contribution_of(&record.contributions, id).is_some() || self.has_veto(id)
+    }
+
+    fn has_veto(&self, id: &PeerId) -> bool {
+        3 * self.votes_of(id) >= self.all_votes().max(1)
     }
 
     /// Returns a test for the electors that can audit and be heard in the next round: they have worked lately, vote, and anchor the votes.
