@@ -548,10 +548,13 @@ impl ChainState {
             .is_some_and(|wait| self.has_run_out(config, wait))
     }
 
-    /// Whether half of the end's wait for late audits has passed without news.
+    /// Whether half of the end's wait for late audits has passed without news. No pay is at stake before a quorum has come.
     pub(crate) fn are_late_audits_urgent(&self, config: &RunConfig) -> bool {
         let is_stale = |wait: &Wait| 2 * (self.agreed.round.0 - wait.renewed.0) >= self.waiting_rounds(config);
-        self.unwitnessed().wait.as_ref().is_some_and(is_stale)
+        self.unwitnessed()
+            .wait
+            .as_ref()
+            .is_some_and(|wait| wait.is_attended && is_stale(wait))
     }
 
     /// Writes the part only if it has changed, so that a run without gaps has none.

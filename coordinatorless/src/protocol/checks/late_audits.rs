@@ -309,8 +309,10 @@ impl LateAudits {
 fn is_left_to_others(ctx: &Context, peers: &Peers, span: &Span) -> bool {
     let chain = &ctx.chain;
     let age = |round: Round| chain.agreed.round.0.saturating_sub(round.0);
-    let is_urgent =
-        span.accused().next().is_some() || age(span.last) >= DEFERRED_ROUNDS || age(span.first) >= MAX_DEFERRED_ROUNDS;
+    let is_urgent = span.accused().next().is_some()
+        || age(span.last) >= DEFERRED_ROUNDS
+        || age(span.first) >= MAX_DEFERRED_ROUNDS
+        || chain.are_late_audits_urgent(&ctx.config);
     if is_urgent {
         return false;
     }
@@ -329,12 +331,5 @@ fn is_left_to_others(ctx: &Context, peers: &Peers, span: &Span) -> bool {
     }
     let is_third = |weight: u64| 3 * weight >= electors.total();
     // No point vests before an absent elector with a third returns, and that one can clear the span alone.
-    let heavy = || electors.iter().filter(|(_, weight)| is_third(*weight));
-    let awaits_heavy = !is_third(available) && heavy().next().is_some();
-    if chain.are_late_audits_urgent(&ctx.config) {
-        // If it has come only to sign, the audits of the others must add up.
-        awaits_heavy && heavy().all(|(id, _)| chain.last_attended_by(&id) <= Some(span.last))
-    } else {
-        awaits_heavy || is_third(ahead)
-    }
+    is_third(ahead) || (!is_third(available) && electors.iter().any(|(_, weight)| is_third(weight)))
 }

@@ -114,7 +114,11 @@ fn an_accusation_undoes_a_match_and_a_second_one_convicts() {
 fn the_end_waits_for_a_quorum_and_for_replays_but_not_for_ever() {
     let mut swarm = after_a_night(&[("training.end_tokens", "4096")]);
     assert!(swarm.chain.is_overdue(&swarm.config));
+    assert!(!swarm.chain.are_late_audits_urgent(&swarm.config));
     swarm.keep(&ALL, Exit::SignOff);
+    let mut unaudited = swarm.clone();
+    unaudited.play(3);
+    assert!(unaudited.chain.are_late_audits_urgent(&swarm.config));
     for _ in 0..100 {
         assert!(attest(&mut swarm, 0, Progress::Replaying));
         assert!(swarm.chain.phase(&swarm.config) == Phase::Waiting && !swarm.chain.is_overdue(&swarm.config));
