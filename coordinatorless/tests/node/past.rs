@@ -263,14 +263,27 @@ async fn a_peer_returns_after_the_others_have_pruned_its_last_round() {
         assert!(peer.store.record(Round(last)).unwrap().is_some());
     }
     // A quarter of the weight cannot vouch for a state, even if it is all the weight of the others.
-    let (large, mut own) = (Peer::joiner(&founder, 12, true).await, state(255).clone());
-    own.agreed.weights = vec![(keys().id(), 1), (large.net.id(), 3)];
-    append(&large.store, 1..=255, &own);
-    join::agreed_config(&large.net, &ticket(1), &[keys().id()])
-        .await
-        .unwrap();
-    let returned = join::after_absence(&large.net, &large.store, &agreed, None).await;
-    assert_eq!(returned.unwrap(), None);
+    // With an electorate, it cannot even if it has all votes.
+    for (secret, protocol) in [(12, 18), (14, run().protocol)] {
+        let large = Peer::joiner(&founder, secret, true).await;
+        let mut config = RunConfig { protocol, ..run() };
+        let mut second = config.genesis[0].clone();
+        second.id = large.net.id();
+        second.weight = 3;
+        config.genesis.push(second);
+        config.genesis.sort();
+        let mut own = state(255).clone();
+        own.ledger = ChainState::genesis(&config).ledger;
+        if !own.has_electorate() {
+            own.agreed.weights = vec![(keys().id(), 1), (large.net.id(), 3)];
+        }
+        append(&large.store, 1..=255, &own);
+        join::agreed_config(&large.net, &ticket(1), &[keys().id()])
+            .await
+            .unwrap();
+        let returned = join::after_absence(&large.net, &large.store, &agreed, None).await;
+        assert_eq!(returned.unwrap(), None, "protocol {protocol}");
+    }
 
     // Nobody has the first records, so an archive begins at a state too, but only at its ticket's.
     assert_eq!(
