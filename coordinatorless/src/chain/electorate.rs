@@ -168,7 +168,7 @@ impl Electorate {
         }
     }
 
-    /// Takes one in `memory` parts of all work away, but no more than the `new_tokens`. So many tiny rounds displace little.
+    /// Takes one in `memory` parts of all work away, but no more than the `new_tokens`. A flood of tiny rounds therefore displaces little.
     fn fade(&mut self, memory: u64, new_tokens: u64) {
         let all_work: u64 = self.workers.iter().map(|worker| worker.work).sum();
         let parts = memory.max(all_work.div_ceil(new_tokens.max(1)));

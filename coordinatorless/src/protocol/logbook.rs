@@ -7,7 +7,7 @@
 //! - A peer refuses a decided record if a mark proves that its lapse is early. So a returning member never follows a chain that has
 //!   dropped it before its time.
 //! - A peer also refuses its own lapse, and large ones of others, if it was online, but no record counted it (R48). That lasts
-//!   until records have counted it for nearly as long, or its user overrules it.
+//!   until records have counted it for nearly as long, or its user overrules it. A quorum can overrule it for the lapse of others.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -28,7 +28,7 @@ const TOLERANCE_PARTS: u64 = 16;
 /// A proposer's own break counts for at most one in this many parts of the allowed absence. So the first member that returns after
 /// everybody's holiday does not drop all others.
 const BREAK_PARTS: u64 = 3;
-/// An elector that is shut out refuses lapses of more than one in this many parts of the electorate.
+/// An elector that is shut out refuses lapses of more than one in this many parts of the electorate. A crowd has smaller ones all day.
 const LAPSED_PARTS: u64 = 10;
 /// An exclusion for one in this many parts of the allowed absence is long: it outlasts the elector's admission.
 const LONG_EXCLUSION_PARTS: u64 = 16;
@@ -75,9 +75,11 @@ impl Logbook {
             return Ok(Self::default());
         };
         Ok(Self::from_canonical(&bytes).unwrap_or_else(|_| {
-tracing::warn!("this peer cannot read its notes of attended rounds and signed statements, and begins new ones. Until it has worked again, it cannot notice an early lapse, so compare `murmur status` with another member");
-Self::default()
-}))
+            tracing::warn!(
+                "this peer cannot read its notes of attended rounds and signed statements, and begins new ones. Until it has worked again, it cannot notice an early lapse, so compare `murmur status` with another member"
+            );
+            Self::default()
+        }))
     }
 
     pub(crate) fn write(&self, store: &Store) -> Result<(), StoreError> {

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::Worker;
-use super::witnesses::{SILENT_ROUNDS, Stake, least_remaining_weight};
+use super::witnesses::{Influence, SILENT_ROUNDS, least_remaining_weight};
 use crate::chain::membership::members::MemberStatus;
 use crate::chain::membership::weights::MAX_VOTERS;
 use crate::chain::state::ChainState;
@@ -36,7 +36,7 @@ const YOUNG_WINDOWS: u64 = 3;
 pub(crate) struct Anchoring {
     /// The round from which a young run's votes are free again.
     until: Round,
-    /// The electors that have appealed since they last attended, each with the round of its last appeal.
+    /// The electors that have used up an appeal since they last attended, each with the last such round. A sign-off uses up a due one.
     pub(super) appeals: Vec<(PeerId, Round)>,
     /// The electors that have lately lost their votes by a penalty, each with its round.
     penalties: Vec<(PeerId, Round)>,
@@ -163,14 +163,14 @@ fn anchored(votes: &[(PeerId, u64)], weights: &[(PeerId, u64)]) -> Vec<(PeerId, 
 /// Whether some third of the votes has too little weight behind it. A voter may count in part, so further keys gain nothing.
 fn has_cheap_veto(votes: &[(PeerId, u64)], weights: &[(PeerId, u64)]) -> bool {
     // The factor makes a third of the votes a whole number, and the result a percentage.
-    let stake = |(id, votes): &(PeerId, u64)| {
+    let influence = |(id, votes): &(PeerId, u64)| {
         let place = weights.binary_search_by_key(id, |(id, _)| *id);
-        Stake {
+        Influence {
             votes: 3 * u128::from(*votes),
             weight: 100 * place.map_or(0, |at| u128::from(weights[at].1)),
         }
     };
-    let lightest_third = least_remaining_weight(votes.iter().map(stake).collect(), 2 * total(votes));
+    let lightest_third = least_remaining_weight(votes.iter().map(influence).collect(), 2 * total(votes));
     u128::from(lightest_third) < VETO_PERCENT * total(weights)
 }
 

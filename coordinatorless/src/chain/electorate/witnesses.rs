@@ -12,7 +12,7 @@ use crate::types::*;
 pub(super) const SILENT_ROUNDS: u64 = 16;
 
 /// A voter's votes, and its weight in the electorate.
-pub(super) struct Stake {
+pub(super) struct Influence {
     pub votes: u128,
     pub weight: u128,
 }
@@ -37,7 +37,7 @@ impl ChainState {
             if self.is_named_witness(record, &elector.id) {
                 named += elector.weight;
             } else if !record.changes.iter().any(departs) {
-                silent.push(Stake {
+                silent.push(Influence {
                     votes: votes.into(),
                     weight: elector.weight.into(),
                 });
@@ -106,7 +106,7 @@ impl ChainState {
 }
 
 /// Returns the weight that is left if the `missing` votes are those with the most weight behind them.
-pub(super) fn least_remaining_weight(mut voters: Vec<Stake>, mut missing: u128) -> u64 {
+pub(super) fn least_remaining_weight(mut voters: Vec<Influence>, mut missing: u128) -> u64 {
     voters.sort_by(|one, other| (other.weight * one.votes).cmp(&(one.weight * other.votes)));
     let mut present = 0;
     for voter in voters {
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn heavy_electors_with_few_votes_count_as_missing() {
-        let silent = || Vec::from([(20, 10), (10, 60), (20, 20)].map(|(votes, weight)| Stake { votes, weight }));
+        let silent = || Vec::from([(20, 10), (10, 60), (20, 20)].map(|(votes, weight)| Influence { votes, weight }));
         assert_eq!(
             [0, 10, 34, 50].map(|missing| least_remaining_weight(silent(), missing)),
             [90, 30, 8, 0]

@@ -1,4 +1,4 @@
-//! What a lone member can prepare for the morning (R44).
+//! A lone member must gain no lasting advantage from its night (R44).
 
 use super::*;
 
