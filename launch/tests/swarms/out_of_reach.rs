@@ -197,7 +197,13 @@ fn netns_a_member_that_is_cut_off_says_so_and_comes_back() {
     common::wait(home, "a", &["round>=1"]);
     let ticket = String::from_utf8(common::murmur(home, &["ticket", "--dir", "a"]).stdout).unwrap();
     let [b, c] = ["b", "c"].map(|host| up(host, &["join", ticket.trim()]));
-    common::wait(home, "c", &["members>=3", "tokens>=1", "healthy"]);
+    common::wait(home, "c", &["members>=3", "healthy"]);
+    // A newcomer would wait for the others, and not go on alone.
+    let me = events(home, "c", "started")[0]["peer"].clone();
+    let counts = |line: &Value| line["contributors"].as_array().unwrap().contains(&me);
+    until(home, "it has earned votes", 60, || {
+        decided(home, "c").into_iter().filter(counts).count() >= 6
+    });
 
     when_up_to_date(home, "c", [&a, &b], || {
         ip(&format!("-n {} link set dev c down", net.of("s")));
@@ -229,9 +235,7 @@ fn netns_a_member_that_is_cut_off_says_so_and_comes_back() {
     let from = round();
     until(home, "it goes on alone", 60, || round() >= from + 6);
     ip(&format!("-n {} link set dev c up", net.of("s")));
-    let me = events(home, "c", "started")[0]["peer"].clone();
     let before = decided(home, "a").len();
-    let counts = |line: &Value| line["contributors"].as_array().unwrap().contains(&me);
     let secs = until(home, "it counts again", 90, || {
         decided(home, "a")[before..].iter().any(counts)
     });

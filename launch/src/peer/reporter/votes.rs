@@ -59,7 +59,7 @@ impl Voters {
 pub fn waiting(node: &NodeStatus, config: &RunConfig, me: &PeerId, awaited: &[PeerId], dir: &Path) -> String {
     let who = Voters::of(&node.weights, |id| awaited.contains(id)).in_words(dir);
     let text = format!(
-        "This peer waits for {who}, and does not train, because its work might not count. They may rest, or may have ended the run. Keep this peer running, and ask them to start theirs (murmur join)."
+        "This peer waits for {who}, and does not train, because its work might not count. They may rest, may have ended the run, or may be out of this computer's reach. Keep this peer running, and ask them to start theirs (murmur join)."
     );
     let is_known = node.chain.is_active(me) || node.chain.is_former_member(me);
     match is_known && config.membership.on_quorum_loss != QuorumLoss::Halt {
