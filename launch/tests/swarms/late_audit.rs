@@ -79,8 +79,8 @@ fn friends_reclaim_a_run_whose_last_member_serves_no_updates() {
         &["new", "run.toml", "--wait-for", "4", "--unsafe-economics"],
     );
     let names = ["a", "b", "c"];
-    let come = || names.map(|name| up(home, name, &["join", &ticket(home, "owl")]));
-    let friends = come();
+    let come = |ticket: &str| names.map(|name| up(home, name, &["join", ticket]));
+    let friends = come(&ticket(home, "owl"));
     wait(home, "owl", &["round>=12"]);
     friends.iter().for_each(interrupt);
     for mut peer in friends {
@@ -105,7 +105,8 @@ fn friends_reclaim_a_run_whose_last_member_serves_no_updates() {
 
     let _owl = up(home, "owl", &["join"]);
     until(home, "the restart", 60, || events(home, "owl", "started").len() == 2);
-    let _friends = come();
+    let night_ticket = ticket(home, "owl");
+    let [_a, _b, c] = come(&night_ticket);
     until(home, "the missing updates", 150, || {
         names.iter().all(|name| said(home, name).contains("cannot be had"))
     });
@@ -118,4 +119,10 @@ fn friends_reclaim_a_run_whose_last_member_serves_no_updates() {
         last["branch"] != 0 && last["contributors"].as_array().unwrap().len() == 4
     });
     assert!(murmur(home, &["ledger", "verify", "--dir", "c"]).status.success());
+
+    // A script repeats the ticket of the discarded night.
+    common::leave(home, "c", c);
+    let _c = up(home, "c", &["join", &night_ticket]);
+    until(home, "its third start", 60, || events(home, "c", "started").len() == 3);
+    assert!(said(home, "c").contains("keeps its own records"));
 }
