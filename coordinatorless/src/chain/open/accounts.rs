@@ -6,6 +6,10 @@
 //! Liars could still have one batch matched under each key. So a ledger with more than [`FREE_ACCOUNTS`] has a *minimum* of work
 //! for a new account, which grows with the ledger. The ledger then grows with the square root of the work: to about 50,000 accounts
 //! if 14 cards do nothing else for 100,000 rounds.
+//!
+//! A lone member can add accounts without any work. These do not raise the minimum for a stranger that has worked before witnesses (R44).
+
+use std::cell::LazyCell;
 
 use crate::chain::membership::members::{Member, MemberStatus};
 use crate::chain::money::ledger::Account;
@@ -22,10 +26,25 @@ impl ChainState {
     /// The batches that a stranger's account lacks of the minimum; 0 for other accounts, and once it has final points.
     #[doc(hidden)]
     pub fn missing_batches(&self, config: &RunConfig, account: &Account) -> u64 {
-        let minimum = self.ledger.accounts.len().saturating_sub(FREE_ACCOUNTS) / ACCOUNTS_PER_BATCH;
-        match minimum > 0 && account.vested == 0 && self.is_stranger(&account.id) {
-            true => (minimum as u64).saturating_sub(account.tokens / self.batch_tokens(config)),
-            false => 0,
+        self.shortfall(config)(account)
+    }
+
+    /// Returns a function that gives the missing batches of many accounts, and counts the ledger at most once.
+    pub(in crate::chain) fn shortfall(&self, config: &RunConfig) -> impl Fn(&Account) -> u64 {
+        let is_witnessed = |one: &Account| one.vested > 0 || one.rewarded_rounds > 0;
+        let witnessed = LazyCell::new(move || self.ledger.members().filter(|one| is_witnessed(one)).count());
+        move |account| {
+            let all = self.ledger.accounts.len();
+            if all <= FREE_ACCOUNTS || account.vested > 0 || !self.is_stranger(&account.id) {
+                return 0;
+            }
+            let size = if self.has_electorate() && is_witnessed(account) {
+                *witnessed
+            } else {
+                all
+            };
+            let minimum = size.saturating_sub(FREE_ACCOUNTS) / ACCOUNTS_PER_BATCH;
+            (minimum as u64).saturating_sub(account.tokens / self.batch_tokens(config))
         }
     }
 

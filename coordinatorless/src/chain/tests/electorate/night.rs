@@ -83,17 +83,22 @@ fn a_conviction_bans_a_member_that_has_long_left() {
 }
 
 #[test]
-fn commits_of_two_histories_give_an_elector_no_strike() {
-    for (has_other_parent, strikes) in [(false, 1), (true, 0)] {
-        let mut swarm = friends(&[]);
-        let one = swarm.last_record.as_ref().unwrap().contributions[0].clone();
-        let mut other = one.clone();
-        other.commit.tokens -= 1;
-        other.commit.parent.0[0] ^= u8::from(has_other_parent);
-        let id = one.member;
+fn accounts_of_the_night_raise_no_minimum_for_a_witnessed_stranger() {
+    let mut swarm = night();
+    open(&mut swarm);
+    let pay = swarm.chain.pay(&swarm.config);
+    let batch = swarm.config.data.batch_tokens();
+    for number in 0..5000 {
+        let is_witnessed = number == 0;
         swarm
             .chain
-            .punish_double(&swarm.config, &(one, other), Round(13), &mut Vec::new());
-        assert_eq!(swarm.chain.ledger.get(&id).unwrap().strikes, strikes);
+            .ledger
+            .grant_by(pay, key(number), Round(20), batch, is_witnessed);
     }
+    let missing = |number| {
+        swarm
+            .chain
+            .missing_batches(&swarm.config, swarm.chain.ledger.get(&key(number)).unwrap())
+    };
+    assert!(missing(0) == 0 && missing(1) > 50);
 }
