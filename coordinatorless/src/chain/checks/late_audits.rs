@@ -31,10 +31,8 @@ use crate::wire::Scheme;
 
 /// The `draw` of a late audit's task and verdict. No record contains such a verdict.
 pub(crate) const LATE_DRAW: u8 = 2;
-/// Work can be audited for the planned rounds of two allowed absences, within these bounds.
+/// Work can be audited for the planned rounds of two allowed absences, within these bounds. Rounds in gaps do not count.
 const KEPT_ROUNDS: RangeInclusive<u64> = 1024..=65_536;
-/// Each witnessed round takes back this many rounds of grace.
-const GRACE_DECAY: u64 = 7;
 /// The most rounds for which one elector's audits delay the run's end.
 const MAX_DELAY: u64 = 128;
 /// The run's end waits for an absent author who would lose one in this many parts of all points.
@@ -44,6 +42,8 @@ const AWAITED_PARTS: u128 = 100;
 pub(crate) struct Gap {
     pub first: Round,
     pub last: Round,
+    /// The gap's time on a clock that counts only the rounds outside gaps.
+    pub time: u64,
 }
 
 impl Gap {
@@ -170,8 +170,8 @@ impl Wait {
 pub(crate) struct Unwitnessed {
     /// The round after the last witnessed one, if it is decided.
     since: Option<Round>,
-    /// The rounds by which expiry is put off. Nothing expires without a witness, since a lone member sets the pace of rounds.
-    grace: u64,
+    /// The number of rounds in gaps, since the last time without any. They age no work, because a lone member sets their pace.
+    gap_rounds: u64,
     /// The gaps whose data peers keep: the present one, and those with work of a span.
     pub gaps: Gaps,
     /// Sorted by member.
@@ -201,9 +201,15 @@ impl Unwitnessed {
     }
 
     fn add_round<'a>(&mut self, config: &RunConfig, now: Round, work: impl Iterator<Item = &'a Contribution>) {
+        self.gap_rounds += 1;
+        let time = now.0 - self.gap_rounds;
         match self.gaps.0.last_mut().filter(|gap| gap.last.next() == now) {
             Some(gap) => gap.last = now,
-            None => self.gaps.0.push(Gap { first: now, last: now }),
+            None => self.gaps.0.push(Gap {
+                first: now,
+                last: now,
+                time,
+            }),
         }
         for Contribution { member, commit, .. } in work {
             let at = self.place(member).unwrap_or_else(|at| {
@@ -222,6 +228,13 @@ impl Unwitnessed {
         }
     }
 
+    /// Returns the last round of the gaps that electors could audit for `kept_rounds`.
+    fn expired_until(&self, now: Round, kept_rounds: u64) -> Round {
+        let time = now.0 - self.gap_rounds;
+        let old = self.gaps.iter().take_while(|gap| gap.time + kept_rounds <= time);
+        old.last().map_or(Round(0), |gap| gap.last)
+    }
+
     /// Forgets the rounds up to `expired`, and the past gaps that no span needs.
     fn trim_gaps(&mut self, expired: Round, now: Round) {
         self.gaps.0.retain_mut(|gap| {
@@ -230,7 +243,7 @@ impl Unwitnessed {
             gap.first <= gap.last && (gap.last == now || self.spans.iter().any(overlaps))
         });
         if self.gaps.0.is_empty() {
-            self.grace = 0;
+            self.gap_rounds = 0;
         }
     }
 }
@@ -380,17 +393,15 @@ impl ChainState {
         let audited = record.work().filter(|_| config.verification.audit_permille > 0);
         if before.is_witnessed(record) {
             all.since = None;
-            all.grace = all.grace.saturating_sub(GRACE_DECAY);
             let mut suspects = audited.filter(|one| before.awaits_judges(&one.member)).peekable();
             if suspects.peek().is_some() {
                 all.add_round(config, now, suspects);
             }
         } else {
             all.since.get_or_insert(now);
-            all.grace += 1;
             all.add_round(config, now, audited);
         }
-        let expired = Round(now.0.saturating_sub(self.late_audit_rounds(config) + all.grace));
+        let expired = all.expired_until(now, self.late_audit_rounds(config));
         if !before.is_settled(config) {
             for span in &mut all.spans {
                 for (auditor, tokens) in span.settle_bounties(&electors) {
@@ -550,11 +561,12 @@ impl ChainState {
 
     /// Whether half of the end's wait for late audits has passed without news. No pay is at stake before a quorum has come.
     pub(crate) fn are_late_audits_urgent(&self, config: &RunConfig) -> bool {
-        let is_stale = |wait: &Wait| 2 * (self.agreed.round.0 - wait.renewed.0) >= self.waiting_rounds(config);
+        let is_stale = |since: Round| 2 * (self.agreed.round.0 - since.0) >= self.waiting_rounds(config);
         self.unwitnessed()
             .wait
             .as_ref()
-            .is_some_and(|wait| wait.is_attended && is_stale(wait))
+            .and_then(|wait| Some(wait.quorum_in?.max(wait.renewed)))
+            .is_some_and(is_stale)
     }
 
     /// Writes the part only if it has changed, so that a run without gaps has none.

@@ -43,12 +43,6 @@ impl ChainState {
         self.may_appeal(config, &appeal.elector) == Some(appeal.last_seen)
     }
 
-    /// Whether an elector has appealed since its work last counted.
-    pub(super) fn has_appealed(&self, id: &PeerId) -> bool {
-        let appeals = self.ledger.anchoring().unwrap_or_default().appeals;
-        appeals.iter().any(|(other, _)| other == id)
-    }
-
     /// The electors that have lately appealed. They need no entry test to keep their places.
     pub(in crate::chain) fn appellants(&self) -> Vec<PeerId> {
         let appeals = self.ledger.anchoring().unwrap_or_default().appeals.into_iter();

@@ -24,9 +24,9 @@ impl ChainState {
         let mut named = 0;
         let mut silent = Vec::new();
         let is_present = self.presence();
-        // A voter with a veto has checked the record. But if it has had to appeal, it may be unable to audit work.
+        // A voter with a veto has checked the record, but may be unable to audit work.
         let has_work = record.work().next().is_some();
-        let has_checked = |id: &PeerId| self.has_veto(id) && !(has_work && self.has_appealed(id));
+        let has_checked = |id: &PeerId| self.has_veto(id) && !has_work;
         for elector in electorate
             .electors()
             .filter(|one| is_present(&one.id) || has_checked(&one.id))

@@ -238,6 +238,7 @@ mod tests {
             let gap = Gap {
                 first: Round(100),
                 last: Round(last),
+                time: 0,
             };
             let all = (0..10_000).step_by(32);
             all.filter(|round| serves_gap(Round(*round), &gap, 32))

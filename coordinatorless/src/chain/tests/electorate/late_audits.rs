@@ -145,7 +145,7 @@ fn work_that_stays_hidden_expires_unpaid() {
         swarm.chain.agreed.round = Round(8639.min(swarm.chain.agreed.round.0 + 15));
         swarm.play(1);
     }
-    swarm.play(12);
+    swarm.play(52);
     let unpaid = |swarm: &Swarm| swarm.chain.ledger.get(&swarm.id(3)).unwrap().unpaid;
     assert_eq!(unpaid(&swarm), 0);
     swarm.play(60);
@@ -159,7 +159,7 @@ fn fast_rounds_of_a_lone_member_let_no_work_expire() {
     swarm.keep(&[2], Exit::SignOff);
     swarm.play(1200);
     swarm.keep(&ALL, Exit::SignOff);
-    swarm.play(20);
+    swarm.play(1000);
     assert_eq!(swarm.chain.unaudited_from(&swarm.id(3)), Some(Round(13)));
     assert_eq!(swarm.chain.ledger.get(&swarm.id(3)).unwrap().unpaid, 0);
 }
@@ -208,7 +208,7 @@ fn a_hidden_gap_that_outlasts_the_kept_rounds_expires_whole() {
     swarm.keep(&ALL, Exit::SignOff);
     swarm.play(1);
     let claimed = swarm.chain.ledger.get(&swarm.id(3)).unwrap().provisional_points();
-    swarm.play(1500);
+    swarm.play(1024 + 1300);
     assert_eq!(swarm.chain.unaudited_from(&swarm.id(3)), None);
     assert!(claimed > 1200 * 64 && swarm.chain.ledger.get(&swarm.id(3)).unwrap().unpaid >= claimed);
 }
@@ -277,6 +277,7 @@ fn the_end_waits_for_the_author_of_a_night_until_it_returns_or_lapses() {
     swarm.play(100);
     assert!(swarm.chain.is_overdue(&swarm.config));
     assert_eq!(swarm.chain.awaited_electors(&swarm.config), [swarm.id(3)]);
+    assert!(swarm.chain.are_late_audits_urgent(&swarm.config));
 
     let mut lapsed = swarm.clone();
     lapsed
@@ -304,4 +305,15 @@ fn voters_that_decide_a_round_without_training_are_its_witnesses_for_a_while() {
         swarm.decide(Vec::new()).unwrap();
     }
     assert!(swarm.chain.unaudited_from(&swarm.id(3)).is_some());
+}
+
+#[test]
+fn a_founder_that_has_long_only_voted_is_no_witness_of_work() {
+    let mut swarm = Swarm::new(&[16, 1], 2, |_| ());
+    swarm.play(4);
+    swarm.present.clear();
+    swarm.play(20);
+    swarm.present = vec![1];
+    swarm.play(1);
+    assert!(swarm.chain.unaudited_from(&swarm.id(1)).is_some());
 }
