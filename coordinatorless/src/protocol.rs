@@ -90,6 +90,7 @@
 //! | R47 | work without a witness vests only after a late audit | `chain::late_audits`, `late_audits`, `receipts` |
 //! | R48 | electors that are shut out protest, refuse their lapse, and reclaim the run | `attendance`, `censorship`, `protest`, `reclaiming` |
 //! | R49 | a veto needs 30% of the weight online; an elector that is left out appeals | `chain::electorate::anchoring`, `appeals` |
+//! | R50 | verdicts, sums and findings about sums count in one history only | `chain::border::binding` |
 //! | | speed tests | [`crate::chain::speed_tests`], `speed_tests` |
 //! | | clocks that jump; two processes with one key | [`clock`], `peers` |
 //!
@@ -366,10 +367,12 @@ impl State {
                 self.receipts.answer(&self.ctx, auditor, &request, &own, &mut self.out)
             }
             Input::AuditDropped((.., LATE_DRAW)) => self.on_replayed_late(None),
-            Input::AuditDropped((slot, ..)) if slot.branch != self.ctx.chain.agreed.branch => {}
             Input::AuditDropped((slot, member, draw)) => {
-                self.audits.end((slot.round, member, draw));
-                self.continue_training();
+                self.audits.on_dropped((slot, member, draw));
+                if slot.branch == self.ctx.chain.agreed.branch {
+                    self.audits.end((slot.round, member, draw));
+                    self.continue_training();
+                }
             }
             Input::Tested(result) => {
                 let join = self.pool.own_request(&self.ctx);

@@ -146,6 +146,7 @@ impl ChainState {
         next.agreed.round = round;
         next.agreed.record = record.hash();
         next.agreed.seed = seed;
+        next.remember_record(config);
         if let Some(enactment) = entries.enactment {
             next.enact(config, enactment.amendment);
             next.follow_opening(config);
@@ -233,13 +234,14 @@ impl ChainState {
             .merge_old_grants(&config.rewards, settled, contested_from.or(unattended_from));
         let waiting = self.ledger.members().filter(|account| !account.provisional.is_empty());
         // An open run can never drop an account with final points, so these wait for the minimum of work, or for the end (R39).
-        let must_wait =
-            |one: &Account| !is_end && self.missing_batches(config, one) > 0 && self.member(&one.id).is_some();
+        let shortfall = self.shortfall(config);
+        let must_wait = |one: &Account| !is_end && shortfall(one) > 0 && self.member(&one.id).is_some();
         let needed = |one: &Account| match must_wait(one) {
             true => u32::MAX,
             false => self.needed_proofs(config, one),
         };
         let needed: BTreeMap<PeerId, u32> = waiting.map(|one| (one.id, needed(one))).collect();
+        drop(shortfall);
         // The end also lets the points of rounds vest that the electorate has not attended. They are contested until it seals them.
         let contested_from = contested_from.unwrap_or(now.next()).min(attended.next());
         let unaudited = self.take_unaudited_grants(is_end);

@@ -5,6 +5,7 @@
 //! [`Entries`] of a record, and typed parts of the state. Data of a known kind that cannot be read is an error.
 
 pub mod annex;
+mod binding;
 mod entries;
 mod messages;
 mod parts;

@@ -476,7 +476,10 @@ impl ChainState {
         if let Err(why) = trace_proof::check(verdict, auditor, claim, bound, scheme) {
             return refuse(why);
         }
-        if !Body::Verdict(signed.verdict.clone()).is_signed_by(signed.auditor, signed.signature, scheme) {
+        if !verdict
+            .body(self)
+            .is_signed_by(signed.auditor, signed.signature, scheme)
+        {
             refuse("invalid signature")
         } else {
             Ok(())

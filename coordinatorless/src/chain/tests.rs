@@ -247,7 +247,7 @@ impl Run {
     }
 
     fn sign_verdict(&self, verdict: Verdict, by: usize) -> SignedVerdict {
-        let signed = self.keys[by].sign(&Body::Verdict(verdict.clone()));
+        let signed = self.keys[by].sign(&verdict.body(&self.chain));
         SignedVerdict {
             auditor: signed.signer,
             verdict,

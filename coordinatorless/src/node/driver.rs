@@ -21,6 +21,7 @@ use super::checks::late_audits::{self, LateOutcome};
 use super::checks::speed_tests::{SpeedOutcome, SpeedTests};
 use super::context::{Context, Next, NodeConfig, NodeError};
 use super::disk::loans::Loans;
+use super::disk::matches;
 use super::disk::restore::{agreed_config, has_moved, read_chain, restore_files};
 use super::disk::storage::{SnapshotOutcome, Storage, own_files};
 use super::exchange::fetch::{FetchOutcome, Fetcher};
@@ -57,7 +58,7 @@ use crate::protocol::{Setup, State, first_sequence};
 use crate::spread::Spread;
 use crate::store::Store;
 use crate::types::*;
-use crate::wire::{Canonical, Keys, Scheme};
+use crate::wire::{Keys, Scheme};
 
 /// Everything that a node needs. [`NodeBuilder`] runs it.
 pub struct Node {
@@ -103,8 +104,6 @@ pub struct NodeStatus {
 /// Name of a value in the store: the number of the first heartbeat (a signed message each second) that this peer sent
 /// after its last start.
 const SEQUENCE: &str = "sequence";
-/// Name of a value in the store: the verdicts of this peer's recent audits that have matched.
-const MATCHES: &str = "matches";
 /// Time between two reports of the status.
 const REPORT_EVERY: Duration = Duration::from_millis(500);
 /// Maximum number of strangers (peers that are not members) that this peer asks for records at once. The number is
@@ -318,13 +317,6 @@ fn next_sequence(store: &Store) -> Result<u64, NodeError> {
     Ok(sequence)
 }
 
-fn stored_matches(store: &Store) -> Result<Vec<Verdict>, NodeError> {
-    let bytes = store.meta_get(MATCHES)?;
-    Ok(bytes
-        .and_then(|bytes| Vec::from_canonical(&bytes).ok())
-        .unwrap_or_default())
-}
-
 impl Driver {
     async fn new(builder: NodeBuilder) -> Result<Self, NodeError> {
         let Node {
@@ -364,7 +356,7 @@ impl Driver {
         .serving_only(builder.is_server)
         .standing_by(builder.stands_by)
         .going_on_alone(builder.goes_on_alone)
-        .recalling(stored_matches(&store)?)
+        .recalling(matches::read(&store)?)
         .sampling_audits(config.samples_accumulators())
         .waiting(builder.lobby.is_waiting());
         let has_ended = state.chain().has_ended(&config.run);
@@ -525,9 +517,7 @@ impl Driver {
         let is_verdict = matches!(event, Event::Audited(_));
         self.step(Input::Event(event))?;
         if is_verdict {
-            self.context
-                .store
-                .meta_put(MATCHES, &self.state.own_matches().to_canonical())?;
+            matches::write(&self.context.store, self.state.own_matches())?;
         }
         Ok(())
     }

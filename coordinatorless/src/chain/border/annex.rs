@@ -62,6 +62,8 @@ pub enum Kind {
     Appeal = 24,
     /// An entry of a record: such appeals.
     Appeals = 25,
+    /// A message with a verdict that is bound to one history.
+    Verdict = 26,
 }
 
 /// A part of the agreed state that has a reserved account.
@@ -104,6 +106,8 @@ pub enum Part {
     Unwitnessed = 20,
     /// The returns, appeals and penalties that decide whose weight anchors the votes.
     Anchoring = 21,
+    /// The hashes of the records that can still be audited or disputed.
+    RecentRecords = 22,
 }
 
 /// The first 31 bytes of a reserved account's id.
@@ -163,6 +167,7 @@ pub fn kind(join: &Join) -> Option<Kind> {
         Kind::Receipt,
         Kind::Appeal,
         Kind::Appeals,
+        Kind::Verdict,
     ];
     all.into_iter().find(|kind| *kind as View == join.slot.view)
 }

@@ -3,7 +3,7 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::annex::{self, Kind};
-use super::signatures;
+use super::{binding, signatures};
 use crate::chain::checks::late_audits::{Attestation, SignedAttestation};
 use crate::chain::checks::receipts::{Receipt, ReceiptRequest};
 use crate::chain::electorate::appeals::Appeal;
@@ -31,7 +31,7 @@ pub(crate) enum Message<'a> {
     /// A request to join, with or without a pass.
     Join(&'a Join),
     Leave,
-    Verdict,
+    Verdict(Box<Verdict>),
     Regroup(&'a Regroup),
     Mandate(Mandate),
     Evidence,
@@ -70,7 +70,7 @@ impl<'a> Message<'a> {
             Body::Vote(_) => Self::Vote,
             Body::Join(join) => Self::in_join(signed, join, rules).ok_or(WireError::Invalid)?,
             Body::Leave(_) => Self::Leave,
-            Body::Verdict(_) => Self::Verdict,
+            Body::Verdict(verdict) => Self::Verdict(Box::new(verdict.clone())),
             Body::Regroup(statement) => Mandate::of(statement).map_or(Self::Regroup(statement), Self::Mandate),
             Body::Evidence(_) => Self::Evidence,
             Body::Speed(_) => Self::Speed,
@@ -88,7 +88,7 @@ impl<'a> Message<'a> {
             Some(Kind::Ballot) => Ballot::of(signed).map(Self::Ballot),
             Some(kind @ Kind::Request) => annex::open(join, kind).map(|(slot, record)| Self::Request(slot, record)),
             Some(kind @ Kind::Sum) => {
-                let sum = annex::open(join, kind).filter(|sum: &Sum| sum.slot.run == run)?;
+                let sum = binding::open(join, kind).filter(|sum: &Sum| sum.slot.run == run)?;
                 Some(Self::Sum(SignedSum {
                     summer: signer,
                     sum,
@@ -96,7 +96,7 @@ impl<'a> Message<'a> {
                 }))
             }
             Some(kind @ Kind::Report) => {
-                let report = annex::open(join, kind).filter(|one: &Report| one.matter().0.run == run)?;
+                let report = binding::open(join, kind).filter(|one: &Report| one.matter().0.run == run)?;
                 Some(Self::Report(SignedReport {
                     voter: signer,
                     report,
@@ -126,12 +126,15 @@ impl<'a> Message<'a> {
             Some(kind @ Kind::Roster) => annex::open(join, kind).map(Self::Roster),
             Some(Kind::Opinion | Kind::Countersignatures) if !rules.countersigns_sums() => Some(Self::Unknown),
             Some(kind @ Kind::Opinion) => {
-                let opinion = annex::open(join, kind).filter(|one: &Opinion| one.slot.run == run);
+                let opinion = binding::open(join, kind).filter(|one: &Opinion| one.slot.run == run);
                 opinion.map(Self::Opinion)
             }
-            Some(Kind::Resignation | Kind::Lapse | Kind::Appeal | Kind::Appeals) if !rules.has_electorate() => {
+            Some(Kind::Resignation | Kind::Lapse | Kind::Appeal | Kind::Appeals | Kind::Verdict)
+                if !rules.has_electorate() =>
+            {
                 Some(Self::Unknown)
             }
+            Some(kind @ Kind::Verdict) => binding::open(join, kind).map(|one| Self::Verdict(Box::new(one))),
             Some(kind @ Kind::Resignation) => annex::open(join, kind).map(|_: Round| Self::Resignation),
             Some(kind @ Kind::Appeal) => Some(Self::Appeal(Appeal {
                 elector: signer,
@@ -213,12 +216,6 @@ impl Ballot {
     }
 }
 
-impl Sum {
-    pub(crate) fn body(&self) -> Body {
-        Body::Join(annex::wrap(self.slot.run, Kind::Sum, self))
-    }
-}
-
 impl Attestation {
     pub(crate) fn body(&self, run: RunId) -> Body {
         Body::Join(annex::wrap(run, Kind::Attestation, self))
@@ -237,21 +234,9 @@ impl Receipt {
     }
 }
 
-impl Opinion {
-    pub(crate) fn body(&self) -> Body {
-        Body::Join(annex::wrap(self.slot.run, Kind::Opinion, self))
-    }
-}
-
 impl Application {
     pub(crate) fn body(&self) -> Body {
         Body::Join(annex::wrap(self.join.slot.run, Kind::Application, self))
-    }
-}
-
-impl Report {
-    pub(crate) fn body(&self) -> Body {
-        Body::Join(annex::wrap(self.matter().0.run, Kind::Report, self))
     }
 }
 

@@ -19,7 +19,7 @@ use crate::chain::state::ChainState;
 use crate::chain::steering::charter::Charter;
 use crate::chain::sums::countersignatures::Countersigners;
 use crate::chain::sums::sum_audits::{SumDispute, SummedRound};
-use crate::types::{PeerId, Round};
+use crate::types::{Hash, PeerId, Round};
 use crate::wire::{Canonical, WireError};
 
 /// Gives the ledger a getter and a setter for each part. A getter returns `None` until the part is first set.
@@ -66,6 +66,7 @@ parts! {
     Electorate: Electorate, electorate, set_electorate;
     Anchoring: Anchoring, anchoring, set_anchoring;
     Unwitnessed: Unwitnessed, unwitnessed, set_unwitnessed;
+    RecentRecords: Vec<Hash>, recent_records, set_recent_records;
 }
 
 impl Ledger {

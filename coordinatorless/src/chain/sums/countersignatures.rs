@@ -80,7 +80,7 @@ impl ChainState {
             let is_valid = |one: &Countersignature| {
                 let message = Signed {
                     signer: one.fellow,
-                    body: Opinion::on(signed, true).body(),
+                    body: Opinion::on(signed, true).body(self),
                     signature: one.signature,
                 };
                 one.slice == signed.sum.slice

@@ -60,10 +60,10 @@ pub struct SignedSum {
 }
 
 impl Sum {
-    pub(crate) fn sign(self, keys: &Keys) -> SignedSum {
+    pub(crate) fn sign(self, chain: &ChainState, keys: &Keys) -> SignedSum {
         SignedSum {
             summer: keys.id(),
-            signature: keys.sign(&self.body()).signature,
+            signature: keys.sign(&self.body(chain)).signature,
             sum: self,
         }
     }
@@ -80,10 +80,10 @@ impl SignedSum {
         self.sum.slice as usize
     }
 
-    pub(crate) fn to_message(&self) -> Signed {
+    pub(crate) fn to_message(&self, chain: &ChainState) -> Signed {
         Signed {
             signer: self.summer,
-            body: self.sum.body(),
+            body: self.sum.body(chain),
             signature: self.signature,
         }
     }
@@ -207,7 +207,7 @@ impl ChainState {
             let checked = match self.check_sum(config, &seats, signed) {
                 Ok(_) if signed.sum.model_root != record.model_root => Err("for another model"),
                 Ok(_) if !is_wide(&signed.sum) => Err("it lists at most half of the counted tokens"),
-                Ok(_) if signed.to_message().verify(scheme).is_err() => Err("invalid signature"),
+                Ok(_) if signed.to_message(self).verify(scheme).is_err() => Err("invalid signature"),
                 checked => checked,
             };
             checked.map_err(|why| RuleViolation::Refused {

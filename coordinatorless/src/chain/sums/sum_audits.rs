@@ -84,10 +84,10 @@ impl Report {
         matches!(self, Self::Verdict { finding, .. } if *finding == Finding::Mismatch)
     }
 
-    pub fn sign(self, keys: &Keys) -> SignedReport {
+    pub fn sign(self, chain: &ChainState, keys: &Keys) -> SignedReport {
         SignedReport {
             voter: keys.id(),
-            signature: keys.sign(&self.body()).signature,
+            signature: keys.sign(&self.body(chain)).signature,
             report: self,
         }
     }
@@ -99,18 +99,22 @@ impl SignedReport {
         (self.report.matter(), self.voter)
     }
 
-    pub fn to_message(&self) -> Signed {
+    pub fn to_message(&self, chain: &ChainState) -> Signed {
         Signed {
             signer: self.voter,
-            body: self.report.body(),
+            body: self.report.body(chain),
             signature: self.signature,
         }
     }
 
-    /// Whether the report and the commits in it are signed, and these are two commits of work for one round.
-    pub fn is_proven(&self, scheme: Scheme) -> bool {
+    /// Whether the report and the commits in it are signed, and these are two commits of work for one round of this history.
+    pub fn is_proven(&self, chain: &ChainState, scheme: Scheme) -> bool {
         let is_work = |one: &Contribution| {
-            !one.commit.is_empty() && one.commit.shards.len() == 1 && Signed::from(one).verify(scheme).is_ok()
+            let parent = chain.recent_record(one.commit.slot.round.previous());
+            parent.is_none_or(|hash| hash == one.commit.parent)
+                && !one.commit.is_empty()
+                && one.commit.shards.len() == 1
+                && Signed::from(one).verify(scheme).is_ok()
         };
         let is_double = |(one, other): &(Contribution, Contribution)| {
             (one.member, one.commit.slot) == (other.member, other.commit.slot)
@@ -118,7 +122,8 @@ impl SignedReport {
                 && is_work(one)
                 && is_work(other)
         };
-        self.to_message().verify(scheme).is_ok() && !matches!(&self.report, Report::Double(both) if !is_double(both))
+        self.to_message(chain).verify(scheme).is_ok()
+            && !matches!(&self.report, Report::Double(both) if !is_double(both))
     }
 }
 
@@ -278,7 +283,7 @@ impl ChainState {
         )?;
         let (audits, mut is_proven) = (self.sum_audits(), BTreeMap::new());
         for signed in reports {
-            if !audits.awaits(self, &signed.voter, &signed.report) || !signed.is_proven(scheme) {
+            if !audits.awaits(self, &signed.voter, &signed.report) || !signed.is_proven(self, scheme) {
                 return Err(RuleViolation::Refused {
                     what: "report on a sum",
                     member: signed.voter,
@@ -334,21 +339,21 @@ impl ChainState {
         });
     }
 
-    pub(in crate::chain) fn punish_double(
+    fn punish_double(
         &mut self,
         config: &RunConfig,
         both: &(Contribution, Contribution),
         now: Round,
         notices: &mut Vec<Notice>,
     ) {
-        let (one, other) = both;
+        let (one, _) = both;
         let (member, round) = (one.member, one.commit.slot.round);
         self.ledger.void(member, round);
         let reason = format!("it signed two commits for round {round}, so this round is not paid");
         notices.push(rejected(member, DOUBLED, reason));
-        // Voters with a quorum can show an honest member two histories, in each of which it commits.
+        // Voters with a quorum can lead an honest member to another history and back, where it commits again.
         let had_witnesses = self.can_judge(member) && !self.unwitnessed().gaps.contains(round);
-        if self.is_elector(&member) && (one.commit.parent != other.commit.parent || !had_witnesses) {
+        if self.is_elector(&member) && !had_witnesses {
             return;
         }
         let why = "it showed summers other work than the record counts, and had two more strikes";

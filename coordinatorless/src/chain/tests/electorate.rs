@@ -2,6 +2,7 @@
 
 mod anchoring;
 mod exclusion;
+mod histories;
 mod late_audits;
 mod night;
 mod reclaim;

@@ -57,9 +57,9 @@ pub(in crate::node) type IsReady<'a> = &'a dyn Fn(&PeerId, &Slot) -> bool;
 
 /// The outcome of a request to an audited member.
 pub(in crate::node) enum AuditOutcome {
-    /// The record that selects the leaves of this audit is decided, so the first request can be sent. `None`:
-    /// this peer has left the record's branch.
-    Due(Result<Option<Box<AuditTask>>, NodeError>),
+    /// The record that selects the leaves of this audit is decided, so the first request can be sent. The seed of the leaves is
+    /// `None` if this peer has left the record's branch.
+    Due(Box<AuditTask>, Result<Option<[u8; 32]>, NodeError>),
     /// The member opened its accumulators (sent them to the auditor), or did not.
     Opening(Box<OpenAudit>),
     /// The member sent its trace, or did not.
@@ -67,15 +67,15 @@ pub(in crate::node) enum AuditOutcome {
 }
 
 impl AuditOutcome {
-    /// Returns the slot, the member and the draw of the audit for which a request was sent.
-    pub fn subject(&self) -> Option<(Slot, PeerId, u8)> {
+    /// Returns the slot, the member and the draw of the audit.
+    pub fn subject(&self) -> (Slot, PeerId, u8) {
         match self {
-            Self::Due(_) => None,
+            Self::Due(task, _) => (task.contribution.commit.slot, task.contribution.member, task.draw),
             Self::Opening(audit) => {
                 let one = &audit.asked.task.contribution;
-                Some((one.commit.slot, one.member, audit.asked.task.draw))
+                (one.commit.slot, one.member, audit.asked.task.draw)
             }
-            Self::Trace(query, _) => Some((query.verdict.slot, query.verdict.member, query.verdict.draw)),
+            Self::Trace(query, _) => (query.verdict.slot, query.verdict.member, query.verdict.draw),
         }
     }
 }
@@ -185,7 +185,7 @@ impl Audits {
 
     /// Begins an audit: asks the member to open its accumulators. If another auditor accuses the member only of
     /// withholding its trace, asks for the trace instead.
-    pub fn begin(&self, context: &Context, chain: &ChainState, mut task: AuditTask) -> Next<AuditOutcome> {
+    pub fn begin(&self, context: &Context, chain: &ChainState, task: AuditTask) -> Next<AuditOutcome> {
         if task.accusation.is_some_and(|accused| !accused.replay) {
             let verdict = trace_proof::matching(&task);
             return query_trace(context, chain, verdict, Trace::default());
@@ -198,10 +198,10 @@ impl Audits {
         Next::spawn(async move {
             // Fails only when the node stops.
             let _ = decided.wait_for(|decided| *decided >= round).await;
-            AuditOutcome::Due(on_disk(move || store.record(round)).await.map(|decided| {
-                task.leaf_seed = decided?.record.leaf_seed(task.work.round, &task.contribution.member);
-                Some(Box::new(task))
-            }))
+            let stored = on_disk(move || store.record(round)).await;
+            let seed =
+                stored.map(|decided| Some(decided?.record.leaf_seed(task.work.round, &task.contribution.member)));
+            AuditOutcome::Due(Box::new(task), seed)
         })
     }
 
@@ -269,12 +269,12 @@ impl Audits {
         outcome: AuditOutcome,
     ) -> Vec<Next<AuditOutcome>> {
         match outcome {
-            AuditOutcome::Due(Ok(Some(task))) if task.work.branch == chain.agreed.branch => {
-                vec![self.request_opening(context, chain, *task)]
+            AuditOutcome::Due(task, Ok(Some(leaf_seed))) if task.work.branch == chain.agreed.branch => {
+                vec![self.request_opening(context, chain, AuditTask { leaf_seed, ..*task })]
             }
             // Audits end with their branch.
-            AuditOutcome::Due(Ok(_)) => Vec::new(),
-            AuditOutcome::Due(Err(error)) => vec![Next::warn(format!("an audit could not be done: {error}"))],
+            AuditOutcome::Due(_, Ok(_)) => Vec::new(),
+            AuditOutcome::Due(_, Err(error)) => vec![Next::warn(format!("an audit could not be done: {error}"))],
             AuditOutcome::Opening(audit) => vec![self.on_opening(context, chain, is_ready, audit)],
             AuditOutcome::Trace(query, answer) => on_trace(context, chain, is_ready, *query, answer),
         }

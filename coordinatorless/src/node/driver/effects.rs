@@ -8,6 +8,7 @@ use super::{Driver, TaskOutcome};
 use crate::net::{Request, Response};
 use crate::node::checks::late_audits;
 use crate::node::context::NodeError;
+use crate::node::disk::matches;
 use crate::node::trainer::TrainerCommand;
 use crate::protocol::event::Effect;
 use crate::protocol::history_window;
@@ -73,6 +74,7 @@ impl Driver {
                 self.sync.apply(&self.context, decided);
             }
             Effect::Rollback { branch, round } => {
+                matches::roll_back(&self.context.store, round)?;
                 self.context.store.truncate_above(round)?;
                 self.sync.invalidate();
                 let next = self.sync.restart(&self.context, (branch, round));

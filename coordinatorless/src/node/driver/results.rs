@@ -142,7 +142,7 @@ impl Driver {
                     |member: &PeerId, slot: &Slot| state.alive(now).contains(member) && state.has_decided(member, slot);
                 let subject = outcome.subject();
                 let next = self.audits.finish(&self.context, state.chain(), &is_ready, outcome);
-                let dropped = subject.filter(|_| next.iter().all(|one| matches!(one, Next::Notify(_))));
+                let dropped = next.iter().all(|one| matches!(one, Next::Notify(_))).then_some(subject);
                 self.follow(next, TaskOutcome::Audit)?;
                 dropped.map_or(Ok(()), |audit| self.step(Input::AuditDropped(audit)))
             }

@@ -24,6 +24,7 @@ use crate::chain::verify::{InvalidRecord, RECORDS_AT_ONCE, verify_many};
 pub use crate::compat::node::chain;
 use crate::config::{AgreedConfig, ConfigError, RunConfig};
 use crate::net::{DialError, Net, NetError, Request, Response};
+use crate::node::disk::matches;
 use crate::node::disk::snapshots::set_snapshots;
 use crate::node::exchange::providers::request_patiently;
 use crate::node::model_sync::offered_snapshots;
@@ -393,6 +394,7 @@ impl<'a> Chain<'a> {
     fn begin(&mut self) -> Result<(), JoinError> {
         self.state = match &self.start {
             Some(start) => {
+                matches::roll_back(self.store, Round(0))?;
                 self.store.begin_at(&start.base, &start.records, &start.last)?;
                 start.last.clone()
             }
@@ -411,6 +413,7 @@ impl<'a> Chain<'a> {
     /// Deletes the stored records, unless they are this chain's.
     fn make_room(&mut self) -> Result<(), StoreError> {
         if self.stored != Stored::Same {
+            matches::roll_back(self.store, Round(0))?;
             self.store.truncate_above(Round(0))?;
             self.store.meta_put(CHECKED_FOR, &self.checkpoint.1.0)?;
             self.stored = Stored::Same;

@@ -103,9 +103,9 @@ impl Worker {
             Job::Fetch(one, slices) => Ok(self.fetch(one, slices).await),
             Job::Sum(sum, inputs) => {
                 let (slice, round) = (sum.slice, sum.slot.round);
-                let sum = self.publish(sum, inputs).await;
+                let sum = self.publish(sum, inputs.clone()).await;
                 let sum = sum.map_err(|why| format!("slice {slice} of round {round} is left to other summers: {why}"));
-                Ok(Some(Done::Summed(sum?)))
+                Ok(Some(Done::Summed(sum?, inputs)))
             }
             Job::Check(check) => Ok(self.check(check).await),
         }
@@ -165,6 +165,7 @@ impl Worker {
     async fn check(&self, check: Arc<Check>) -> Option<Done> {
         let (sum, providers) = (&check.signed.sum, &check.providers);
         let done = |matches, inputs| Done::Checked {
+            parent: check.before.agreed.record,
             opinion: Opinion::on(&check.signed, matches),
             inputs,
         };

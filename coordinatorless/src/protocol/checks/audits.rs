@@ -7,7 +7,6 @@ use crate::chain::audits::{self, AuditTask, Dispute, Key};
 use crate::protocol::context::{Context, Outbox};
 use crate::protocol::event::Effect;
 use crate::types::*;
-use crate::wire::{Body, Signed};
 
 /// A peer that leaves stays for so long after a record with its work, so that auditors can fetch its accumulators.
 const ANSWER_TIME: Micros = 3 * SECOND;
@@ -31,6 +30,8 @@ pub(in crate::protocol) struct Audits {
     /// and round. No other peer can compute this selection.
     selected: BTreeMap<(Branch, Round), Vec<(PeerId, SortitionProof)>>,
     extra: ExtraAudits,
+    /// The audits that may still be running, by slot, member and draw. Each says whether a rollback has made its result useless.
+    is_stale: BTreeMap<(Slot, PeerId, u8), bool>,
     /// The time at which the user asked to leave.
     left_at: Option<Micros>,
 }
@@ -39,14 +40,34 @@ impl Audits {
     /// Keeps the verdict of a finished audit until it may be sent.
     pub fn on_verdict(&mut self, verdict: Verdict) {
         self.mark_done((verdict.slot.round, verdict.member, verdict.draw));
+        if self.is_stale.remove(&(verdict.slot, verdict.member, verdict.draw)) == Some(true) {
+            return;
+        }
         if verdict.draw == 0 && verdict.finding == Finding::Match {
             self.matches.push(verdict.clone());
         }
         self.withheld.push(verdict);
     }
 
+    /// Forgets the findings about records after `fork`, because the new history may have other work in the same slots (R50).
+    pub fn on_rollback(&mut self, fork: Round) {
+        for ((slot, _, draw), is_stale) in &mut self.is_stale {
+            *is_stale |= slot.round > fork || *draw > 0;
+        }
+        self.withheld.retain(|verdict| verdict.slot.round <= fork);
+        self.matches.retain(|verdict| verdict.slot.round <= fork);
+        self.selected.retain(|(_, round), _| *round <= fork);
+        self.started.retain(|(round, _, draw, _)| *round <= fork && *draw == 0);
+        self.done.retain(|key| self.started.contains(key));
+    }
+
     pub fn matches(&self) -> &Vec<Verdict> {
         &self.matches
+    }
+
+    /// Notes that the audit with this slot, member and draw gives no verdict.
+    pub fn on_dropped(&mut self, subject: (Slot, PeerId, u8)) {
+        self.is_stale.remove(&subject);
     }
 
     /// Stops waiting for the audit with this round, member and draw, which has ended without a verdict.
@@ -83,9 +104,9 @@ impl Audits {
             && (expects_requests || (was_counted && now < ctx.round_began + ANSWER_TIME))
     }
 
-    /// Signs and returns the verdicts that may be sent now. Keeps the others, unless their round can no longer be
+    /// Returns the verdicts that may be sent now. Keeps the others, unless their round can no longer be
     /// audited. A peer that is leaving sends them all, or its audits would be neither counted nor paid.
-    pub fn take_due(&mut self, ctx: &Context) -> Vec<Signed> {
+    pub fn take_due(&mut self, ctx: &Context) -> Vec<Verdict> {
         let (chain, hands_over) = (&ctx.chain, ctx.leaving && ctx.rules().keeps_verdicts());
         let must_be_withheld =
             |verdict: &Verdict| !hands_over && chain.must_be_withheld(&ctx.config.verification, verdict);
@@ -98,9 +119,7 @@ impl Audits {
         self.withheld = early;
         self.matches
             .retain(|verdict| chain.auditable(verdict.slot.round).is_some());
-        due.into_iter()
-            .map(|verdict| ctx.keys.sign(&Body::Verdict(verdict)))
-            .collect()
+        due
     }
 
     /// Starts the audits that this peer has not started yet: those for which sortition selected it, and disputes,
@@ -114,10 +133,16 @@ impl Audits {
         let keys: BTreeSet<Key> = wanted.iter().map(|(key, _)| *key).collect();
         self.started.retain(|key| keys.contains(key));
         self.done.retain(|key| keys.contains(key));
+        let kept_rounds = ctx.config.membership.finality_rounds + 2 * ctx.config.verification.verdict_rounds;
+        self.is_stale
+            .retain(|(slot, ..), _| slot.round.0 + kept_rounds >= ctx.chain.agreed.round.0);
         for (key, task) in wanted {
-            let is_known =
-                |one: &Verdict| (one.slot, one.member, one.draw) == (task.contribution.commit.slot, key.1, key.2);
-            if !self.matches.iter().any(is_known) && self.started.insert(key) {
+            let subject = (task.contribution.commit.slot, key.1, key.2);
+            let is_known = |one: &Verdict| (one.slot, one.member, one.draw) == subject;
+            // The result of a second audit could not be told from that of a stale one.
+            let must_wait = self.is_stale.get(&subject) == Some(&true);
+            if !must_wait && !self.matches.iter().any(is_known) && self.started.insert(key) {
+                self.is_stale.insert(subject, false);
                 out.push(Effect::Audit(task));
             }
         }
@@ -226,4 +251,37 @@ fn audit_task(ctx: &Context, round: Round, member: &PeerId) -> Option<AuditTask>
         selection: None,
         accusation: None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn findings_about_discarded_records_are_never_signed() {
+        let verdict = |round: u64, draw: u8| Verdict {
+            slot: Slot {
+                round: Round(round),
+                ..Slot::default()
+            },
+            member: PeerId::default(),
+            draw,
+            selection: None,
+            finding: Finding::Match,
+            distance_nanos: 0,
+            replay_proof: None,
+        };
+        let running = [verdict(5, 0), verdict(5, 1), verdict(6, 0)];
+        let mut audits = Audits::default();
+        audits
+            .is_stale
+            .extend(running.iter().map(|one| ((one.slot, one.member, one.draw), false)));
+        audits.on_verdict(verdict(7, 0));
+        audits.on_rollback(Round(5));
+        for finished in running {
+            audits.on_verdict(finished);
+        }
+        assert_eq!(audits.withheld, [verdict(5, 0)]);
+        assert_eq!(audits.matches, audits.withheld);
+    }
 }

@@ -78,6 +78,12 @@ impl Pool {
             .retain(|_, evidence| chain.check_evidence(evidence, scheme).is_ok());
     }
 
+    /// Drops the verdicts about discarded records. The chain is at the fork.
+    pub fn on_rollback(&mut self, ctx: &Context) {
+        self.verdicts
+            .retain(|_, signed| ctx.chain.check_audit(&ctx.config, signed, ctx.scheme).is_ok());
+    }
+
     /// Whether this peer wants to be a member, or to remain one.
     pub fn wants_place(&self, ctx: &Context) -> bool {
         let has_left = ctx.leaving || ctx.is_through() || ctx.chain.has_ended(&ctx.config) || ctx.is_outdated();
@@ -190,10 +196,7 @@ impl Pool {
     }
 
     /// Keeps a verdict that the chain awaits. Refuses a verdict if its auditor was not selected.
-    pub fn on_verdict(&mut self, ctx: &Context, message: Signed, out: &mut Outbox) {
-        let Body::Verdict(verdict) = message.body.clone() else {
-            return;
-        };
+    pub fn on_verdict(&mut self, ctx: &Context, message: Signed, verdict: Verdict, out: &mut Outbox) {
         let signed = SignedVerdict {
             auditor: message.signer,
             verdict,
@@ -207,6 +210,9 @@ impl Pool {
         let is_full = || self.verdicts.len() >= MAX_WAITING.max(4 * ctx.chain.limits(&ctx.config).verdicts);
         if self.verdicts.contains_key(&key) || is_full() || !ctx.chain.awaits_verdict(ctx.rules(), &signed) {
             return;
+        }
+        if message.body != signed.verdict.body(&ctx.chain) {
+            return; // the auditor is on another history
         }
         match ctx.chain.check_audit(&ctx.config, &signed, ctx.scheme) {
             Ok(()) => {
@@ -255,7 +261,7 @@ impl Pool {
         for signed in self.own_verdicts(ctx).take(REPEATED_VERDICTS) {
             let message = Signed {
                 signer: signed.auditor,
-                body: Body::Verdict(signed.verdict.clone()),
+                body: signed.verdict.body(&ctx.chain),
                 signature: signed.signature,
             };
             ctx.remind_proposers(message, out);

@@ -62,9 +62,11 @@ impl Job {
 pub(crate) enum Done {
     /// The slices whose pieces have arrived, each with whether its piece decodes.
     Fetched(Box<Contribution>, Vec<(usize, bool)>),
-    /// The sum, with its shards.
-    Summed(Sum),
+    /// The sum, with its shards, and the commits in it.
+    Summed(Sum, Vec<Contribution>),
     Checked {
+        /// The hash of the record before the sum's round.
+        parent: Hash,
         opinion: Opinion,
         /// The commits in the sum's list, if it is valid.
         inputs: Vec<Contribution>,

@@ -92,9 +92,10 @@ impl SumChecks {
         open.for_each(|own| out.order(Job::Check(own.job.clone())));
     }
 
-    pub fn on_checked(&mut self, opinion: Opinion, inputs: Vec<Contribution>) {
+    pub fn on_checked(&mut self, parent: Hash, opinion: Opinion, inputs: Vec<Contribution>) {
         // A check from before the record may be about a sum that was not counted.
         let own = self.checks.get_mut(&(opinion.slot, opinion.slice));
+        let own = own.filter(|own| own.job.before.agreed.record == parent);
         let Some(own) = own.filter(|own| Opinion::on(&own.job.signed, opinion.confirms) == opinion) else {
             return;
         };

@@ -78,10 +78,10 @@ impl SumReports {
         if !self.wants(ctx, signed.voter, &signed.report) {
             return;
         }
-        if !signed.is_proven(ctx.scheme) {
+        if !signed.is_proven(&ctx.chain, ctx.scheme) {
             return out.reject(signed.voter, "report on a sum", "it proves nothing");
         }
-        ctx.relay(signed.to_message(), out);
+        ctx.relay(signed.to_message(&ctx.chain), out);
         self.waiting.insert((signed.voter, signed.report.matter()), signed);
     }
 
@@ -89,7 +89,7 @@ impl SumReports {
     pub fn send(&mut self, ctx: &Context, reports: Vec<Report>, out: &mut Outbox) {
         for report in reports {
             if self.wants(ctx, ctx.me(), &report) {
-                self.on_report(ctx, report.sign(&ctx.keys), out);
+                self.on_report(ctx, report.sign(&ctx.chain, &ctx.keys), out);
             }
         }
     }
@@ -99,7 +99,7 @@ impl SumReports {
         for own in self.waiting.values().filter(|one| one.voter == ctx.me()) {
             let first = ctx.voters.proposers(ctx.height().1).take(REMINDED_VOTERS);
             let to = first.map(|voter| voter.id).filter(|id| *id != ctx.me()).collect();
-            let message = own.to_message();
+            let message = own.to_message(&ctx.chain);
             out.push(Effect::Multicast { to, message });
         }
     }

@@ -68,7 +68,7 @@ impl Sums {
                 return false;
             }
         };
-        ctx.tell_clients(&signed.to_message(), out);
+        ctx.tell_clients(&signed.to_message(&ctx.chain), out);
         let announced = Announced {
             blob: signed.to_contribution(),
             needs_countersignature: ctx.chain.needs_countersignature(&ctx.config, &ctx.seats, &signed),
@@ -275,7 +275,7 @@ impl Sums {
             if repeats && contributions.holds(&one.blob.commit.blob) && is_repeat_due(ctx, one.arrived) {
                 let lacking = peers.current(ctx);
                 let lacking = lacking.filter(|(id, heard)| *id != me && !heard.held.contains(bit(ctx, *seat)));
-                let (to, message) = (lacking.map(|(id, _)| id).collect(), one.signed.to_message());
+                let (to, message) = (lacking.map(|(id, _)| id).collect(), one.signed.to_message(&ctx.chain));
                 out.push(Effect::Multicast { to, message });
             }
         }

@@ -223,6 +223,7 @@ impl State {
         if round == tip {
             self.move_deadline();
             self.ctx.model = Some(model_root);
+            self.follow_statements();
             self.continue_late_audits();
             self.consider_appeal();
             if self.ctx.is_sliced() {
@@ -383,7 +384,14 @@ impl State {
         let mut logbook = self.ctx.logbook.clone();
         logbook.roll_back(&fork, round);
         self.keep_logbook(logbook);
+        let had_electorate = self.ctx.chain.has_electorate();
         self.ctx.chain = fork;
+        if had_electorate {
+            self.audits.on_rollback(round);
+            self.pool.on_rollback(&self.ctx);
+            self.sum_checks = Default::default();
+            self.sum_reports = Default::default();
+        }
         self.ctx.model = None;
     }
 

@@ -29,6 +29,8 @@ pub(in crate::protocol) struct Attendance {
     has_warned: bool,
     /// The number of records in a row that have come before this peer had the model of their round.
     burst: u64,
+    /// The hash of the last record whose model this peer has, and that model's root.
+    computed: Option<(Hash, Hash)>,
     overdue_since: Option<Micros>,
     withholds_signature: bool,
     /// This peer's last proposal of a lapse, and its time.
@@ -55,11 +57,22 @@ impl State {
         }
     }
 
-    /// Follows the chain's statements at the start of a round.
+    /// Follows the chain's statements at the start of a round, and again when this peer has its model.
     pub(in crate::protocol) fn follow_statements(&mut self) {
         let ctx = &self.ctx;
         let since = self.attendance.overdue_since.unwrap_or(ctx.now);
         self.attendance.overdue_since = ctx.chain.is_overdue(&ctx.config).then_some(since);
+        // A lock is for good, so a peer takes none in records that it has only read. Their author may withhold the updates.
+        if ctx.model.is_some() {
+            self.attendance.computed = ctx.model.map(|root| (ctx.chain.agreed.record, root));
+        }
+        let has_model = self
+            .attendance
+            .computed
+            .is_some_and(|(record, _)| record == ctx.chain.agreed.record);
+        if ctx.chain.has_electorate() && !has_model {
+            return;
+        }
         let mut logbook = ctx.logbook.clone();
         logbook.locks.follow(&ctx.chain, &ctx.config, &ctx.me());
         let withholds = ctx.chain.agreed.statements.is_signer(&ctx.me())
@@ -88,6 +101,10 @@ impl State {
         let ctx = &self.ctx;
         let signed = self.attendance.signed.take();
         self.attendance.has_appended = true;
+        let keeps_model = record.work().next().is_none() && record.restore().is_none();
+        if keeps_model && self.attendance.computed == Some((record.parent, record.model_root)) {
+            self.attendance.computed = Some((ctx.chain.agreed.record, record.model_root));
+        }
         // A run of an older protocol may get an electorate while this peer is away, so it needs marks too.
         if ctx.allowed_absence() == 0 || record.contributions.iter().all(|one| one.member != ctx.me()) {
             return;

@@ -52,6 +52,10 @@ impl State {
                 let reason = format!("expected a view up to {MAX_VIEW}, found {}", slot.view);
                 self.out.reject(signer, signed.body.name(), reason);
             }
+            // The signer is on another history, or in another round.
+            Message::Sum(one) if signed.body != one.sum.body(&self.ctx.chain) => {}
+            Message::Opinion(one) if signed.body != one.body(&self.ctx.chain) => {}
+            Message::Report(one) if signed.body != one.report.body(&self.ctx.chain) => {}
             // These may come from stewards and former members, so each part checks the signer itself.
             Message::Amendment(one) => self
                 .amendments
@@ -90,14 +94,17 @@ impl State {
             | Message::Mandate(_)
             | Message::Roster(_)
             | Message::Unknown => {}
-            _ if !self.hear_signer(from, signed) => {}
+            _ if !self.hear_signer(from, signed, matches!(message, Message::Join(_) | Message::Resignation)) => {}
             Message::Heartbeat => self.on_heartbeat(from, signed),
             Message::Commit => self.on_commit(signed),
             Message::Proposal | Message::Vote => self.on_ballot(signed),
             Message::Join(_) | Message::Leave | Message::Resignation => {
                 self.pool.on_request(&self.ctx, Signed::clone(signed), &mut self.out)
             }
-            Message::Verdict => self.pool.on_verdict(&self.ctx, Signed::clone(signed), &mut self.out),
+            Message::Verdict(verdict) => {
+                self.pool
+                    .on_verdict(&self.ctx, Signed::clone(signed), *verdict, &mut self.out)
+            }
             Message::Evidence => self.pool.on_evidence(&self.ctx, Signed::clone(signed), &mut self.out),
             Message::Speed => self.on_speed_claim(Signed::clone(signed)),
             Message::Regroup(statement) => self.on_regroup_statement(signed, statement),
@@ -105,11 +112,11 @@ impl State {
     }
 
     /// Takes note of a message's signer, and returns whether the message counts.
-    fn hear_signer(&mut self, from: PeerId, message: &Signed) -> bool {
+    fn hear_signer(&mut self, from: PeerId, message: &Signed, is_request: bool) -> bool {
         let signer = message.signer;
         // Anybody can create any number of keys. So this peer ignores messages of strangers (peers that are not
         // members) that others pass on, except requests to join.
-        let is_stranger = !self.ctx.is_member(&signer) && !matches!(message.body, Body::Join(_));
+        let is_stranger = !self.ctx.is_member(&signer) && !is_request;
         if is_stranger && from != signer {
             return false;
         }

@@ -73,8 +73,9 @@ impl State {
     }
 
     pub(in crate::protocol) fn send_due_verdicts(&mut self) {
-        for message in self.audits.take_due(&self.ctx) {
-            self.pool.on_verdict(&self.ctx, message, &mut self.out);
+        for verdict in self.audits.take_due(&self.ctx) {
+            let message = self.ctx.keys.sign(&verdict.body(&self.ctx.chain));
+            self.pool.on_verdict(&self.ctx, message, verdict, &mut self.out);
         }
     }
 

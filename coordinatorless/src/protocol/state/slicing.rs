@@ -18,24 +18,35 @@ impl State {
                 self.summing.on_fetched(&self.ctx, one.member, &pieces, &mut self.out);
                 self.on_news_of_sums();
             }
-            Done::Summed(sum) if sum.slot == self.ctx.slot() => {
-                let signed = sum.sign(&self.ctx.keys);
-                self.ctx.send(signed.to_message(), &mut self.out);
+            // This peer has changed to another history since it ordered the job.
+            Done::Summed(_, inputs)
+                if inputs
+                    .iter()
+                    .any(|one| one.commit.parent != self.ctx.chain.agreed.record) => {}
+            Done::Summed(sum, _) if sum.slot == self.ctx.slot() => {
+                let signed = sum.sign(&self.ctx.chain, &self.ctx.keys);
+                self.ctx.send(signed.to_message(&self.ctx.chain), &mut self.out);
                 let blob = signed.sum.blob(&signed.summer);
                 if self.sums.on_sum(&self.ctx, signed, &mut self.out) {
                     self.on_sum_held(blob);
                 }
             }
-            Done::Checked { opinion, inputs } => {
-                self.sums.opinions.on_checked(&self.ctx, opinion, &mut self.out);
-                self.sum_checks.on_checked(opinion, inputs);
+            Done::Checked {
+                parent,
+                opinion,
+                inputs,
+            } => {
+                if parent == self.ctx.chain.agreed.record {
+                    self.sums.opinions.on_checked(&self.ctx, opinion, &mut self.out);
+                }
+                self.sum_checks.on_checked(parent, opinion, inputs);
                 self.send_reports();
                 self.continue_training();
                 if opinion.slot == self.ctx.slot() {
                     self.on_news_of_sums();
                 }
             }
-            Done::Fetched(..) | Done::Summed(_) => {}
+            Done::Fetched(..) | Done::Summed(..) => {}
         }
     }
 

@@ -263,7 +263,7 @@ impl BrokenRule {
                     distance_nanos: 1,
                     replay_proof: None,
                 };
-                let signature = ctx.keys.sign(&Body::Verdict(verdict.clone())).signature;
+                let signature = ctx.keys.sign(&verdict.body(ctx.chain())).signature;
                 record.verdicts = vec![SignedVerdict {
                     auditor: me,
                     verdict,

@@ -12,7 +12,7 @@ use crate::chain::late_audits::LATE_DRAW;
 use crate::chain::trace_proof::{self, TraceRequest, TraceResponse};
 use crate::protocol::event::{Effect, Event};
 use crate::types::*;
-use crate::wire::{Body, Keys};
+use crate::wire::Keys;
 
 /// A liar whose audits should fail: its work is false, or it hides something from auditors.
 pub(in crate::sim) enum FalseWork {
@@ -188,7 +188,7 @@ impl LyingAuditor {
             finding,
             distance_nanos: 1_000_000_000,
         };
-        ctx.send_to(&ctx.others(), &Body::Verdict(verdict))
+        ctx.send_to(&ctx.others(), &verdict.body(ctx.chain()))
     }
 }
 
@@ -242,7 +242,7 @@ impl Adversary for Guesser {
         let (due, early): (Vec<_>, Vec<_>) = all.partition(|verdict| round > until(verdict));
         self.0 = early;
         for verdict in due {
-            effects.extend(ctx.send_to(&ctx.others(), &Body::Verdict(verdict)));
+            effects.extend(ctx.send_to(&ctx.others(), &verdict.body(ctx.chain())));
         }
         effects
     }

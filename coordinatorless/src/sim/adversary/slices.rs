@@ -96,12 +96,12 @@ impl Adversary for SliceLiar {
 
     fn on_done(&mut self, ctx: &mut LiarContext<'_>, done: &mut Done) {
         match (self.lie, done) {
-            (SliceLie::WrongSum | SliceLie::WithheldInputs, Done::Summed(sum)) => {
+            (SliceLie::WrongSum | SliceLie::WithheldInputs, Done::Summed(sum, _)) => {
                 sum.shards = spoilt(&sum.shards);
                 self.withheld
                     .extend((self.lie == SliceLie::WithheldInputs).then_some(sum.inputs));
             }
-            (SliceLie::WithheldSum, Done::Summed(sum)) => drop(self.withheld.insert(sum.blob(&ctx.me()))),
+            (SliceLie::WithheldSum, Done::Summed(sum, _)) => drop(self.withheld.insert(sum.blob(&ctx.me()))),
             (SliceLie::WrongSum | SliceLie::WithheldInputs, Done::Checked { opinion, .. }) => opinion.confirms = true,
             _ => {}
         }
@@ -118,8 +118,8 @@ impl Adversary for SliceLiar {
         for round in audits.iter().filter_map(|audits| audits.rounds.last()) {
             for &(slice, _) in round.summers.iter().filter(|(_, id)| !is_liar(ctx, id)) {
                 let slot = round.slot;
-                let report = Report::Verdict { slot, slice, finding }.sign(ctx.keys);
-                effects.push(Effect::Broadcast(report.to_message()));
+                let report = Report::Verdict { slot, slice, finding }.sign(ctx.chain(), ctx.keys);
+                effects.push(Effect::Broadcast(report.to_message(ctx.chain())));
             }
         }
         effects
@@ -134,7 +134,7 @@ impl Adversary for SliceLiar {
             (SliceLie::ChoosyProposer, _) => self.swap.on_effect(ctx, effect, |ctx, record| choose(ctx, record)),
             (SliceLie::TwoSums, Some((right, Ok(Message::Sum(SignedSum { mut sum, .. }))))) => {
                 sum.shards = spoilt(&sum.shards);
-                split(ctx, right, &sum.sign(ctx.keys).to_message().body)
+                split(ctx, right, &sum.body(ctx.chain()))
             }
             (SliceLie::TwoCommits, Some((first @ Body::Commit(commit), _))) if !commit.is_empty() => {
                 let loss_micros = commit.loss_micros + 1;

@@ -77,7 +77,13 @@ fn other_lies_cost_an_open_run_few_slices() {
 
 #[test]
 fn a_record_needs_exactly_the_countersignatures_of_its_strangers_sums() {
-    let played = with_liars(18, SliceLie::Silent, &[]);
+    for protocol in [18, 19] {
+        check_countersignatures_of(protocol);
+    }
+}
+
+fn check_countersignatures_of(protocol: u16) {
+    let played = with_liars(protocol, SliceLie::Silent, &[]);
     assert!(
         countersigners(&played, 0).iter().all(Option::is_none),
         "the founder is trusted"
@@ -99,7 +105,10 @@ fn a_record_needs_exactly_the_countersignatures_of_its_strangers_sums() {
     let seats = played.states[29].summers(&played.run.config);
     for (peer, confirms) in (0..11).flat_map(|peer| [(peer, true), (peer, false)]) {
         let (mut all, id) = (right.clone(), played.id(peer));
-        let message = played.scenario.keys(peer).sign(&Opinion::on(&signed, confirms).body());
+        let message = played
+            .scenario
+            .keys(peer)
+            .sign(&Opinion::on(&signed, confirms).body(&played.states[29]));
         (all[0].fellow, all[0].signature) = (id, message.signature);
         let is_valid = confirms && id != signed.summer && seats.of(signed.slice()).contains(&id);
         assert_eq!(!refusal_of(all).contains("countersigned"), is_valid, "peer {peer}");

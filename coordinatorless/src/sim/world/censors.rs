@@ -77,12 +77,12 @@ struct DeafCheat(Box<dyn Adversary>);
 
 impl Adversary for DeafCheat {
     fn on_event(&mut self, ctx: &mut LiarContext<'_>, event: Event) -> Vec<Event> {
-        let has_verdict = |body: &Body| match body {
+        let has_verdict = |message: &Signed| match &message.body {
             Body::Proposal(proposal) => !proposal.record.verdicts.is_empty(),
-            _ => matches!(body, Body::Verdict(_)),
+            _ => matches!(Message::read(message, Rules::of(PROTOCOL)), Ok(Message::Verdict(_))),
         };
         match &event {
-            Event::Message { message, .. } if has_verdict(&message.body) => Vec::new(),
+            Event::Message { message, .. } if has_verdict(message) => Vec::new(),
             _ => self.0.on_event(ctx, event),
         }
     }
@@ -255,4 +255,22 @@ fn an_elector_protests_for_a_friend_whose_appeal_is_left_out() {
     world.set_attack(CENSOR, Box::new(Censor::Nothing));
     world.pass(700);
     assert!(!world.tip(1).is_protesting(&world.id(1)) && world.tip(1).is_active(&world.id(0)));
+}
+
+#[test]
+fn electors_lock_themselves_to_no_statement_of_a_night_that_they_cannot_compute() {
+    for censor in [Censor::Updates, Censor::Nothing] {
+        let mut world = World::after_night(censor);
+        let awaits_friend = |world: &World| {
+            let chain = world.chain(CENSOR).unwrap();
+            chain.sign_statement(&world.config, &world.peers[1].keys).is_some()
+        };
+        world.run_until(awaits_friend);
+        let night = world.tip(CENSOR);
+        world.wake(&[1]);
+        world.pass(60);
+        assert!(world.tip(1).agreed.round >= night.agreed.round);
+        let locks = &world.peers[1].disk.logbook.locks;
+        assert_eq!(locks.allow_signature(&night, &world.config), censor == Censor::Nothing);
+    }
 }

@@ -181,7 +181,7 @@ impl World {
                 self.lists
                     .insert(sum.inputs, crate::wire::Canonical::to_canonical(&inputs));
                 self.peers[at].disk.shards.insert(sum.inputs);
-                Some(Done::Summed(sum))
+                Some(Done::Summed(sum, inputs))
             }
             Job::Check(check) => needed.iter().all(|wanted| self.has(at, wanted)).then(|| {
                 let sum = &check.signed.sum;
@@ -190,6 +190,7 @@ impl World {
                 let matches =
                     inputs.as_ref().is_some_and(decode) && sum.shards == self.right_shards(&check.signed.summer, sum);
                 Done::Checked {
+                    parent: check.before.agreed.record,
                     opinion: Opinion::on(&check.signed, matches),
                     inputs: inputs.unwrap_or_default(),
                 }
@@ -207,7 +208,7 @@ impl World {
     fn finish_job(&mut self, at: usize, mut done: Done) {
         self.liar_done(at, &mut done);
         let mut vanishing = None;
-        if let Done::Summed(sum) = &done {
+        if let Done::Summed(sum, _) = &done {
             self.store_sum(at, sum);
             if self.liars.has_second_sum(at) {
                 let mut second = sum.clone();

@@ -191,7 +191,7 @@ impl Swarm {
     }
 
     /// Returns every accusation and vote of the present liars that the rules allow.
-    fn accusations(&self) -> Vec<SignedVerdict> {
+    pub fn accusations(&self) -> Vec<SignedVerdict> {
         let agreed = &self.chain.agreed;
         let mut all = Vec::new();
         for liar in self.liars.iter().filter(|at| self.present.contains(at)) {
@@ -225,7 +225,7 @@ impl Swarm {
                 };
                 all.push(SignedVerdict {
                     auditor: keys.id(),
-                    signature: keys.sign(&Body::Verdict(verdict.clone())).signature,
+                    signature: keys.sign(&verdict.body(&self.chain)).signature,
                     verdict,
                 });
             }

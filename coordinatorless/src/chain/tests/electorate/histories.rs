@@ -1,0 +1,104 @@
+//! A lone voter signs two histories with the same branch and rounds (R50).
+
+use super::*;
+use crate::chain::border::Message;
+use crate::chain::slices::Sum;
+use crate::chain::sums::countersignatures::Opinion;
+use crate::chain::sums::sum_audits::Report;
+
+const CHEAP: Scheme = Scheme::KeyedHash;
+
+/// Returns two histories that differ only in an entry of their last record.
+fn twins(mut one: Swarm) -> [Swarm; 2] {
+    let mut other = one.clone();
+    one.play(1);
+    other.decide(vec![resignation(&other, 3)]).unwrap();
+    assert_eq!(one.chain.next_slot(), other.chain.next_slot());
+    assert_eq!(one.chain.agreed.seed, other.chain.agreed.seed);
+    [one, other]
+}
+
+#[test]
+fn accusations_and_votes_count_only_in_their_own_history() {
+    for draw in [0, 1] {
+        let mut swarm = friends(&[
+            ("verification.audit_permille", "1000"),
+            ("verification.verdict_rounds", "4"),
+            ("rewards.vesting_rounds", "8"),
+        ]);
+        swarm.liars = vec![0];
+        let [mut one, other] = twins(swarm);
+        let mut verdicts = Vec::new();
+        for auditor in 0..3 {
+            one.liars = vec![auditor];
+            verdicts.extend(one.accusations());
+        }
+        verdicts.retain(|signed| signed.verdict.draw == draw);
+        let is_common = |signed: &SignedVerdict| draw == 0 && signed.verdict.slot.round < one.chain.agreed.round;
+        assert!(!verdicts.iter().all(is_common));
+        for signed in verdicts {
+            let check = |signed| other.chain.check_verdict(&other.config, signed, CHEAP);
+            assert_eq!(check(&signed).is_ok(), is_common(&signed));
+            let keys = one.keys.iter().find(|keys| keys.id() == signed.auditor).unwrap();
+            let unbound = SignedVerdict {
+                signature: keys.sign(&Body::Verdict(signed.verdict.clone())).signature,
+                ..signed.clone()
+            };
+            assert!(check(&unbound).unwrap_err().to_string().contains("invalid signature"));
+        }
+    }
+}
+
+#[test]
+fn sums_opinions_and_reports_count_only_in_their_own_history() {
+    let [one, other] = twins(friends(&[]));
+    let keys = &one.keys[0];
+    let sum = Sum {
+        slot: one.chain.next_slot(),
+        slice: 0,
+        model_root: Hash::default(),
+        members: MemberSet::new(4, |_| true),
+        inputs: Hash::default(),
+        shards: Vec::new(),
+        len: 0,
+    };
+    let signed = sum.sign(&one.chain, keys);
+    let message = signed.to_message(&one.chain);
+    assert!(message.verify(CHEAP).is_ok());
+    assert!(signed.to_message(&other.chain).verify(CHEAP).is_err());
+    let opinion = Opinion::on(&signed, true);
+    assert_ne!(opinion.body(&one.chain), opinion.body(&other.chain));
+    assert_eq!(
+        Message::read(&message, one.chain.rules(&one.config)),
+        Ok(Message::Sum(signed))
+    );
+
+    let report = Report::Verdict {
+        slot: one.last_record.as_ref().unwrap().slot,
+        slice: 0,
+        finding: Finding::Mismatch,
+    };
+    let signed = report.sign(&one.chain, keys);
+    assert!(signed.is_proven(&one.chain, CHEAP) && !signed.is_proven(&other.chain, CHEAP));
+}
+
+#[test]
+fn commits_in_two_histories_are_no_offence() {
+    let [one, other] = twins(friends(&[]));
+    let commit = |swarm: &Swarm, batches: u64| {
+        let mut swarm = swarm.clone();
+        swarm.batches[0] = batches;
+        swarm.play(1);
+        swarm
+            .last_record
+            .as_ref()
+            .unwrap()
+            .commit_of(&swarm.id(0))
+            .unwrap()
+            .clone()
+    };
+    for (first, second, is_offence) in [(&one, &one, true), (&one, &other, false), (&other, &other, false)] {
+        let report = Report::double(commit(first, 4), commit(second, 3)).sign(&one.chain, &one.keys[1]);
+        assert_eq!(report.is_proven(&one.chain, CHEAP), is_offence);
+    }
+}
