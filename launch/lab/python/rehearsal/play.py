@@ -130,6 +130,9 @@ class Play:
             self.note(f"{computer.name} asks for a fresh ticket, as its peer has told it to")
             began = self.round
             self.wait(PATIENCE, lambda: self.round > began + 1, computer)
+            if self.progress() >= 1:
+                computer.process = None
+                return self.note(f"{computer.name} does not try again, because training is complete")
             if not self.start_first(computer, ["join", self.fresh_ticket(member.has_pass)], []):
                 raise Failure(f"{computer.name} cannot join with a fresh ticket: {computer.last_words()}")
 
