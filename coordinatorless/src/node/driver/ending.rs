@@ -8,6 +8,7 @@ use crate::node::context::NodeError;
 use crate::node::linger::Demand;
 use crate::notice::Notice;
 use crate::protocol::event::{Event, Timer};
+use crate::types::PeerId;
 
 /// How long a peer waits for its connections to close after the run's end. All peers stop at once then, and a goodbye to one
 /// that has just gone would wait three seconds for its answer.
@@ -67,7 +68,14 @@ impl Driver {
         let is_done = (self.sync.is_at(round) && self.storage.is_idle()) || self.linger.lacks_model;
         if !is_done || !chain.has_ended(&self.context.config.run) {
             self.linger.reset();
-            return Ok(is_done && state.is_stranded(self.now()));
+            let wall = Instant::now();
+            let is_behind =
+                |id: &PeerId| *id != state.id() && chain.last_attended_by(id).is_some_and(|last| last < round);
+            let is_needed = !self.linger.lacks_model
+                && chain.is_trained(&self.context.config.run)
+                && state.alive(self.now()).iter().any(is_behind);
+            self.linger.note_served(wall, self.context.net.served(), is_needed);
+            return Ok(is_done && state.is_stranded(self.now()) && !self.linger.stays_for_catch_up(wall));
         }
         let all_have_it = || {
             let members = chain
