@@ -339,7 +339,7 @@ impl ChainState {
         });
     }
 
-    fn punish_double(
+    pub(in crate::chain) fn punish_double(
         &mut self,
         config: &RunConfig,
         both: &(Contribution, Contribution),

@@ -102,3 +102,16 @@ fn commits_in_two_histories_are_no_offence() {
         assert_eq!(report.is_proven(&one.chain, CHEAP), is_offence);
     }
 }
+
+#[test]
+fn two_commits_in_one_history_give_an_elector_a_strike() {
+    let mut swarm = friends(&[]);
+    let one = swarm.last_record.as_ref().unwrap().contributions[0].clone();
+    let mut other = one.clone();
+    other.commit.tokens -= 1;
+    let id = one.member;
+    swarm
+        .chain
+        .punish_double(&swarm.config, &(one, other), Round(13), &mut Vec::new());
+    assert_eq!(swarm.chain.ledger.get(&id).unwrap().strikes, 1);
+}
