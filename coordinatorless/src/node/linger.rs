@@ -66,7 +66,7 @@ impl Linger {
         self.times.is_some()
     }
 
-    /// Notes the bytes that this peer has served. `is_needed`: training is over, and a member that is online lacks the model.
+    /// Notes the bytes that this peer has served. `is_needed`: training is over, and a member that is online has missed the last round.
     pub fn note_served(&mut self, now: Instant, bytes: u64, is_needed: bool) {
         if bytes != self.served.0 || !is_needed {
             self.served = (bytes, is_needed.then_some(now));

@@ -34,6 +34,7 @@ impl ChainState {
     }
 }
 
+/// Writes an annex that carries the record's hash in place of a VRF key. Without a hash, its bytes are those of protocol 18.
 fn bind(run: RunId, kind: Kind, content: &impl Canonical, record: Option<Hash>) -> Body {
     Body::Join(Join {
         vrf_key: record.unwrap_or_default().0,

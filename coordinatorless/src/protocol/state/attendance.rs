@@ -62,7 +62,6 @@ impl State {
         let ctx = &self.ctx;
         let since = self.attendance.overdue_since.unwrap_or(ctx.now);
         self.attendance.overdue_since = ctx.chain.is_overdue(&ctx.config).then_some(since);
-        // A lock is for good, so a peer takes none in records that it has only read. Their author may withhold the updates.
         if ctx.model.is_some() {
             self.attendance.computed = ctx.model.map(|root| (ctx.chain.agreed.record, root));
         }
@@ -70,6 +69,7 @@ impl State {
             .attendance
             .computed
             .is_some_and(|(record, _)| record == ctx.chain.agreed.record);
+        // A lock is permanent, so it waits for the model: a reclaim discards records whose updates are withheld.
         if ctx.chain.has_electorate() && !has_model {
             return;
         }
