@@ -5,3 +5,4 @@ pub(super) mod batches;
 pub mod charter;
 mod decoded;
 pub mod sets;
+mod without_electorate;

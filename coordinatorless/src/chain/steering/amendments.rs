@@ -26,7 +26,7 @@ use crate::chain::membership::scale::size_for;
 use crate::chain::state::ChainState;
 use crate::chain::violation::RuleViolation;
 use crate::config::steering::{check_amendable, keys, needs_vote_by_hand};
-use crate::config::{PROTOCOL, RunConfig, TypedSettings};
+use crate::config::{PROTOCOL, RunConfig};
 use crate::fault_injection::{Bug, planted};
 use crate::types::*;
 use crate::wire::{Canonical, Keys, Scheme, Signed};
@@ -39,10 +39,6 @@ pub const MAX_REASON: usize = 500;
 const MAX_CHARTER: usize = 256 << 10;
 /// Seconds for which an amendment may be open.
 const OPEN_SECS: u64 = 14 * 24 * 3600;
-/// Seconds of a pause after which more than half of the weight is enough.
-const PAUSE_PATIENCE: u64 = 7 * 24 * 3600;
-/// Seconds after which a minority may pause and end its branch.
-const ORPHAN_SECS: u64 = 24 * 3600;
 /// The settings that an amendment may remove, since their absence has a meaning.
 const OPTIONAL: &[&str] = &[
     keys::END_TOKENS,
@@ -177,16 +173,6 @@ impl Record {
     }
 }
 
-/// Whether a majority that returns could not undo an amendment, or would be at the mercy of its authors. A minority
-/// that goes on alone has all the weight of its branch, so it must not pass such an amendment. It may pause and end the run
-/// if it `may_finish`.
-fn outlasts_minority(amendment: &Amendment, before: &TypedSettings, after: &TypedSettings, may_finish: bool) -> bool {
-    let ends_sooner = !may_finish && after.end_tokens.unwrap_or(u64::MAX) < before.end_tokens.unwrap_or(u64::MAX);
-    let (mut old, new) = (before.steering.clone(), &after.steering);
-    old.paused = new.paused && (old.paused || may_finish);
-    amendment.needs_votes_by_hand() || amendment.sets(keys::PROTOCOL) || ends_sooner || old != *new
-}
-
 /// The number of rounds for which an amendment may be open.
 fn open_rounds(first: &RunConfig) -> u64 {
     (OPEN_SECS / first.rewards.nominal_round_secs).max(64)
@@ -243,13 +229,8 @@ impl ChainState {
                 amended.protocol, present.protocol
             ));
         }
-        let orphaned = self.orphaned_in(first);
-        let may_finish = orphaned.is_some_and(|round| round <= next);
-        if self.agreed.contested.is_some() && outlasts_minority(amendment, &present, &typed, may_finish) {
-            let until = orphaned.map_or(String::new(), |round| format!(" before round {round}"));
-            return Err(format!(
-                "while a minority goes on alone, it can change training, but cannot pause or end the run{until}, or change its members, stewards, audits or protocol"
-            ));
+        if !self.has_electorate() {
+            self.check_minority_amendment(first, amendment, &typed)?;
         }
         let known = RunConfig {
             protocol: amended.protocol.min(PROTOCOL),
@@ -271,17 +252,6 @@ impl ChainState {
             return Err("it would remove all voters".to_owned());
         }
         Ok(amended)
-    }
-
-    /// The first round in which a minority that goes on alone may pause or end the run: after a day, or after as many rounds
-    /// as the run had before, if that is sooner. The majority always has twice the time in which its own branch becomes final.
-    fn orphaned_in(&self, first: &RunConfig) -> Option<Round> {
-        let since = self.agreed.contested.as_ref()?.since.0;
-        let day = ORPHAN_SECS.div_ceil(first.rewards.nominal_round_secs);
-        let wait = day.min(since).max(2 * first.membership.finality_rounds);
-        self.rules(first)
-            .orphans_finish()
-            .then_some(Round(since.saturating_add(wait)))
     }
 
     /// Whether this key may propose an amendment: that of a steward or an established voter.
@@ -340,12 +310,10 @@ impl ChainState {
 
     /// The share of the electorate that the ballots for an amendment must exceed, as numerator and denominator.
     pub fn needed_share(&self, first: &RunConfig, amendment: &Amendment) -> (u64, u64) {
-        let patience = PAUSE_PATIENCE / first.rewards.nominal_round_secs;
-        let is_long = |since: Round| self.agreed.round.0.saturating_sub(since.0) >= patience;
         if amendment.sets(keys::PROTOCOL) {
             // The quorum must survive the loss of all others.
             (5, 6)
-        } else if self.idle_after(first).is_some_and(is_long) && !self.has_electorate() {
+        } else if !self.has_electorate() && self.is_long_idle(first) {
             (1, 2)
         } else {
             (2, 3)

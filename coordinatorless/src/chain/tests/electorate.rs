@@ -81,6 +81,18 @@ fn ballots_of_absent_electors_count_and_are_needed() {
 }
 
 #[test]
+fn the_electors_amend_a_minoritys_branch_without_a_wait() {
+    for (absence_secs, passes) in [("86400", true), ("0", false)] {
+        let mut swarm = friends(&[("training.steering.absence_secs", absence_secs)]);
+        swarm.keep(&[3], Exit::Crash);
+        swarm.play(1);
+        assert!(swarm.chain.agreed.contested.is_some());
+        assert!(!swarm.pass(swarm.amendment(&[PAUSE]), &[3]));
+        assert_eq!(swarm.pass(swarm.amendment(&[PAUSE]), &[0, 1, 3]), passes);
+    }
+}
+
+#[test]
 fn with_no_allowed_absence_those_present_decide() {
     let mut swarm = friends(&[("training.steering.absence_secs", "0")]);
     swarm.keep(&[3], Exit::SignOff);
