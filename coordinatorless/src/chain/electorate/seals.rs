@@ -5,7 +5,9 @@
 //! could.
 //!
 //! A member can work on two branches, one after the other. Its [`Locks`] keep it from backing two statements with one number, or
-//! two ends. Two branches therefore accept different statements only if a third of the signers cheat.
+//! two ends. A lone cheat could use that to stop all payouts: it shows each signer another history, and so locks each one to another
+//! statement. So a signer gives up a statement that it has not seen accepted, once a quorum has made another history final.
+//! The lock on an end is permanent.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -24,6 +26,8 @@ const REMEMBERED_STATEMENTS: usize = 8;
 pub(crate) struct Locks {
     /// The number and the digest of each statement, oldest first.
     statements: Vec<(u64, Word)>,
+    /// The number of statements that this peer has seen accepted or given up, on any branch.
+    closed_statements: u64,
     /// The hash of the points with which this peer has agreed to end the run.
     end: Option<Hash>,
 }
@@ -31,6 +35,8 @@ pub(crate) struct Locks {
 impl Locks {
     /// Commits the peer `me` to the open statement, if that can be signed and contradicts no earlier one.
     pub fn follow(&mut self, chain: &ChainState, config: &RunConfig, me: &PeerId) {
+        let closed_here = chain.ledger.shared_electorate().closed_statements;
+        self.closed_statements = self.closed_statements.max(closed_here);
         let Some((number, digest)) = chain.statement_to_seal() else {
             return;
         };
@@ -38,6 +44,9 @@ impl Locks {
             self.end = self.end.or(chain.end_to_seal(config));
         }
         let is_asked = chain.agreed.statements.voters.iter().any(|signer| signer.member == *me);
+        if is_asked && number == self.closed_statements && chain.is_statement_ratified(config) {
+            self.statements.pop_if(|(locked, _)| *locked == number);
+        }
         if is_asked && self.statements.last().is_none_or(|(last, _)| *last < number) {
             if self.statements.len() >= REMEMBERED_STATEMENTS {
                 self.statements.remove(0);
@@ -64,6 +73,13 @@ impl ChainState {
         let electorate = self.ledger.shared_electorate();
         let open = electorate.signable_from.and(self.agreed.statements.open.as_ref())?;
         Some((electorate.closed_statements, open.statement.digest(&self.agreed.run)))
+    }
+
+    /// Whether a quorum has attended so long after the open statement that it has ratified the history of that statement (R48).
+    fn is_statement_ratified(&self, config: &RunConfig) -> bool {
+        let open = self.agreed.statements.open.as_ref();
+        let age = open.map_or(0, |open| self.attended_round().0.saturating_sub(open.statement.round.0));
+        age > config.membership.finality_rounds
     }
 
     /// The hash of each member's points, if that statement is the last one. Its own root also covers addresses, which may change.

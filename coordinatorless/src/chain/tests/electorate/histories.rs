@@ -115,3 +115,55 @@ fn two_commits_in_one_history_give_an_elector_a_strike() {
         .punish_double(&swarm.config, &(one, other), Round(13), &mut Vec::new());
     assert_eq!(swarm.chain.ledger.get(&id).unwrap().strikes, 1);
 }
+
+/// Returns two histories of the last friend's night, whose open statements have one number, but pay the cheat at different addresses.
+fn nights_with_two_statements() -> [Swarm; 2] {
+    let mut evening = friends(&[("rewards.statement_rounds", "20")]);
+    evening.keep(&[3], Exit::SignOff);
+    evening.non_signers = vec![3];
+    let mut nights = [evening.clone(), evening];
+    let cheat = nights[1].id(3);
+    nights[1].chain.ledger.open(cheat).address = format!("0x{}", "1".repeat(40));
+    nights.iter_mut().for_each(|night| night.play(30));
+    let [one, other] = nights.each_ref().map(|night| &night.chain.agreed.statements);
+    assert!(one.accepted == other.accepted && one.open != other.open);
+    nights
+}
+
+/// Lets one friend work beside the cheat for some rounds.
+fn visit(swarm: &mut Swarm, friend: usize) {
+    swarm.keep(&[friend, 3], Exit::SignOff);
+    swarm.play(3);
+    swarm.keep(&[3], Exit::SignOff);
+}
+
+#[test]
+fn a_signer_gives_up_a_discarded_statement_only_once_a_quorum_has_ratified_another_history() {
+    let [mut discarded, mut kept] = nights_with_two_statements();
+    visit(&mut discarded, 0);
+    assert!(discarded.chain.agreed.statements.has_signed(&discarded.id(0)));
+    kept.locks[0] = discarded.locks[0].clone();
+    let accepted = kept.chain.agreed.statements.accepted;
+    visit(&mut kept, 0);
+    assert!(!kept.chain.agreed.statements.has_signed(&kept.id(0)));
+    for friend in [1, 2] {
+        visit(&mut kept, friend);
+    }
+    assert_eq!(kept.chain.agreed.statements.accepted, accepted);
+    visit(&mut kept, 0);
+    assert!(kept.chain.agreed.statements.accepted > accepted);
+}
+
+#[test]
+fn a_signer_that_has_seen_a_statement_accepted_signs_no_other_of_that_number() {
+    let [mut discarded, mut kept] = nights_with_two_statements();
+    let accepted = kept.chain.agreed.statements.accepted;
+    for friend in [2, 1, 0] {
+        visit(&mut discarded, friend);
+    }
+    assert!(discarded.chain.agreed.statements.accepted > accepted);
+    kept.locks[0] = discarded.locks[0].clone();
+    kept.keep(&[0, 1, 2, 3], Exit::SignOff);
+    kept.play(30);
+    assert_eq!(kept.chain.agreed.statements.accepted, accepted);
+}

@@ -30,6 +30,8 @@ pub struct Swarm {
     /// Members that call all work of the others false.
     pub liars: Vec<usize>,
     pub protesters: Vec<usize>,
+    /// Members that sign no statement.
+    pub non_signers: Vec<usize>,
 }
 
 impl Swarm {
@@ -62,6 +64,7 @@ impl Swarm {
             present: (0..founders).collect(),
             liars: Vec::new(),
             protesters: Vec::new(),
+            non_signers: Vec::new(),
         }
     }
 
@@ -146,9 +149,8 @@ impl Swarm {
     fn signature(&mut self, at: usize) -> Option<Box<crate::evm::EvmSignature>> {
         self.locks[at].follow(&self.chain, &self.config, &self.keys[at].id());
         let signature = self.chain.sign_statement(&self.config, &self.keys[at])?;
-        self.locks[at]
-            .allow_signature(&self.chain, &self.config)
-            .then_some(signature)
+        let is_allowed = self.locks[at].allow_signature(&self.chain, &self.config);
+        (is_allowed && !self.non_signers.contains(&at)).then_some(signature)
     }
 
     fn contribution(&mut self, at: usize, quota: u64) -> Option<Contribution> {
