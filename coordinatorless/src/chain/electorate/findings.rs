@@ -85,6 +85,17 @@ impl ChainState {
         }
     }
 
+    /// Takes `tokens` from the work that gives a member its weight. Otherwise false work would give weight as long as it is hidden.
+    pub(in crate::chain) fn forfeit_work(&mut self, member: &PeerId, tokens: u64) {
+        let Some(mut electorate) = self.ledger.electorate() else {
+            return;
+        };
+        if let Some(worker) = electorate.workers.iter_mut().find(|one| one.id == *member) {
+            worker.work = worker.work.saturating_sub(tokens);
+            self.ledger.set_electorate(&electorate);
+        }
+    }
+
     pub(in crate::chain) fn is_suspended(&self, id: &PeerId) -> bool {
         let electorate = self.ledger.shared_electorate();
         electorate

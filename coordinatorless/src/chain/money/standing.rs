@@ -161,7 +161,7 @@ impl ChainState {
         }
     }
 
-    /// Penalizes a member that has not opened its accumulators and has no excuse. Returns the points that it loses.
+    /// Penalizes a member that has not opened its accumulators and has no excuse, in points and in weight. Returns the points that it loses.
     pub(in crate::chain) fn penalize_silence(&mut self, config: &RunConfig, open: &Dispute) -> u128 {
         let (id, account) = (open.member, self.ledger.open(open.member).clone());
         if self.trusts(config, &account) {
@@ -176,6 +176,7 @@ impl ChainState {
             standing.excused = standing.excused.min(self.first_excuses(&id));
             self.replace_standings(&[standing], &[]);
         }
+        self.forfeit_work(&id, open.claim.tokens.saturating_mul(times));
         (self.ledger).fail_by(self.pay(config), id, open.round, open.claim.tokens, times)
     }
 

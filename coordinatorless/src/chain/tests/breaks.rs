@@ -118,6 +118,28 @@ fn a_member_that_flees_every_audit_runs_out_of_excuses_and_of_trust() {
 }
 
 #[test]
+fn a_missed_audit_without_an_excuse_costs_weight_as_it_costs_pay() {
+    let weight_after_flight = |excused_breaks: u32| {
+        let mut run = Run::new();
+        for _ in 0..4 {
+            run.flee(Finding::NotOpened, Finding::NotOpened);
+            run.next_round(vec![run.hello("")], vec![]);
+        }
+        // Each eight matches earn a further excuse.
+        run.chain.ledger.open(run.keys[0].id()).proofs = 8 * excused_breaks;
+        run.flee(Finding::NotOpened, Finding::NotOpened);
+        run.next_round(vec![run.hello("")], vec![]);
+        (0..20).for_each(|_| run.next_round(vec![], vec![]));
+        let weight = run.chain.electors().unwrap().weight_of(&run.keys[0].id());
+        (weight, run.first_account().unpaid > 0)
+    };
+    let (excused, is_fined) = weight_after_flight(1);
+    assert!(!is_fined);
+    let (penalized, is_fined) = weight_after_flight(0);
+    assert!(is_fined && penalized < excused, "{penalized} of {excused}");
+}
+
+#[test]
 fn the_record_that_votes_for_a_new_protocol_still_has_the_old_excuses() {
     let mut run = Run::new();
     run.set_protocol(17);
