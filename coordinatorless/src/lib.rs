@@ -63,6 +63,7 @@ pub mod wire;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::chain::electorate::maintenance::portion_name;
+    pub use crate::chain::late_audits::hold::HeldEnd;
     pub use crate::chain::leaves::{SAMPLED_VERDICT_ROUNDS, sample_size};
     pub use crate::chain::roster::MAX_GATHERED;
     pub use crate::config::is_public_url;

@@ -91,6 +91,7 @@
 //! | R48 | electors that are shut out protest, refuse their lapse, and reclaim the run | `attendance`, `censorship`, `protest`, `reclaiming` |
 //! | R49 | a veto needs 30% of the weight online; an elector that is left out appeals | `chain::electorate::anchoring`, `appeals` |
 //! | R50 | verdicts, sums and findings about sums count in one history only | `chain::border::binding` |
+//! | R51 | the end is held while much of the model is unverified | `chain::late_audits::hold` |
 //! | | speed tests | [`crate::chain::speed_tests`], `speed_tests` |
 //! | | clocks that jump; two processes with one key | [`clock`], `peers` |
 //!
@@ -522,6 +523,7 @@ impl State {
         self.amendments.repeat(&self.ctx, &mut self.out);
         self.repeat_roster();
         self.watch_exclusion();
+        self.watch_held_end();
         self.continue_reclaim();
         self.continue_late_audits();
         self.absence.on_leavers(&self.ctx, self.pool.leavers());

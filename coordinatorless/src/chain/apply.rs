@@ -148,7 +148,8 @@ impl ChainState {
         next.agreed.seed = seed;
         next.remember_record(config);
         if let Some(enactment) = entries.enactment {
-            next.enact(config, enactment.amendment);
+            next.enact(config, enactment.amendment.clone());
+            next.follow_decision_on_model(config, self, &enactment.amendment);
             next.follow_opening(config);
             // The amendment may have ended a pause.
             next.grant_waivers(config);
@@ -170,6 +171,7 @@ impl ChainState {
         }
         if let Some(round) = entries.lapse {
             next.apply_lapse(round);
+            next.release_end_by_lapse(round);
         }
         next.apply_attestations(&entries.attestations, &mut notices);
         next.update_electorate(config, self, record);

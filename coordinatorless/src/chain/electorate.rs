@@ -60,8 +60,6 @@ struct Worker {
     vrf_key: [u8; 32],
     /// The last round whose record counts a commit of this member.
     attended: Round,
-    /// The tokens in the model after that round.
-    attended_tokens: u64,
     /// The member's recent tokens in witnessed rounds.
     work: u64,
     /// The `work` at the last census. It becomes the `weight` once a quorum has attended.
@@ -98,6 +96,8 @@ pub(crate) struct Electorate {
     /// The first round after the last regroup.
     regrouped_in: Option<Round>,
     suspects: Vec<Suspect>,
+    /// The snapshots to which a repair may go back, oldest first: each one's round, and the tokens in its model ([`maintenance`]).
+    repair_points: Vec<(Round, u64)>,
     reclaims: u32,
     /// The first round after the last reclaim. Absences count from there, because the electors were shut out.
     reclaimed_in: Round,
@@ -150,7 +150,6 @@ impl Electorate {
                 signer: chain.ledger.get(&id).map(|account| account.signer).unwrap_or_default(),
                 vrf_key: chain.member(&id).map(|member| member.vrf_key).unwrap_or_default(),
                 attended: chain.agreed.round,
-                attended_tokens: chain.model_tokens(),
                 ..Worker::default()
             };
             self.workers.insert(at, new);
@@ -278,6 +277,9 @@ impl ChainState {
         };
         electorate.appoint(self, &weights);
         electorate.trim();
+        if self.agreed.round == Round(0) {
+            electorate.repair_points.push((Round(0), config.inherited_tokens()));
+        }
         self.ledger.set_electorate(&electorate);
     }
 
@@ -298,12 +300,10 @@ impl ChainState {
         if before.is_witnessed(record) && !record.work().any(|one| before.awaits_judges(&one.member)) {
             self.credit_work(config, before, record, &mut electorate);
         }
-        let model_tokens = self.model_tokens();
         for worker in &mut electorate.workers {
             if contribution_of(&record.contributions, &worker.id).is_some() {
                 worker.vrf_key = self.member(&worker.id).map_or(worker.vrf_key, |member| member.vrf_key);
                 worker.attended = now;
-                worker.attended_tokens = model_tokens;
             }
         }
         let barred = self.barred();
@@ -324,6 +324,7 @@ impl ChainState {
             electorate.appoint(self, &self.agreed.weights);
         }
         electorate.trim();
+        self.update_repair_points(config, record.restore(), &mut electorate);
         self.ledger.set_electorate(&electorate);
     }
 

@@ -130,7 +130,8 @@ impl Context {
     /// Checks a record, which follows the state `before`, against this peer's own clock.
     ///
     /// # Errors
-    /// The record lets electors lapse before their time (R45), or while this peer is shut out (R48).
+    /// The record lets electors lapse before their time (R45), or while this peer is shut out (R48), or it overrules the
+    /// electors' decision about a held end (R51).
     pub fn check_clock(&self, before: &ChainState, record: &Record) -> Result<(), String> {
         // A request to join a run of protocol 15 can look like a lapse.
         if !self.rules().has_amendments() {
@@ -143,6 +144,9 @@ impl Context {
             return Err(format!(
                 "it drops the members that were absent since round {round}, but by this computer's clock their time is not over"
             ));
+        }
+        if record.amendment().is_none() && self.logbook.disputes_release(before, round, now, absence) {
+            return Err("it ends the run with an unverified model, although the members have voted for an amendment. To accept that, run `murmur reclaim --give-up`; otherwise see `murmur reclaim --help`".into());
         }
         // Work that only another branch has counted shows that this peer was online.
         let mut logbook = self.logbook.clone();

@@ -8,6 +8,7 @@
 //!   dropped it before its time.
 //! - A peer also refuses its own lapse, and large ones of others, if it was online, but no record counted it (R48). That lasts
 //!   until records have counted it for nearly as long, or its user overrules it. A quorum can overrule it for the lapse of others.
+//! - A peer refuses the lapse that releases a held end, if it has seen enough ballots for an amendment that has not passed (R51).
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -55,11 +56,29 @@ struct Exclusion {
     is_admitted: bool,
 }
 
+/// Identifies a held end until an amendment passes, or the run is reclaimed.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
+struct Decided {
+    last_amendment: Hash,
+    reclaims: u32,
+}
+
+impl Decided {
+    fn at(chain: &ChainState) -> Self {
+        Self {
+            last_amendment: chain.charter().last_change_id(),
+            reclaims: chain.reclaims(),
+        }
+    }
+}
+
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Logbook {
     /// Oldest first.
     marks: Vec<Mark>,
     exclusion: Option<Exclusion>,
+    /// The held end for which this peer has seen enough ballots.
+    decided: Option<Decided>,
     /// The time of day at which the user has said that the others are honest.
     waived_at: Option<Micros>,
     pub(crate) locks: Locks,
@@ -157,7 +176,22 @@ impl Logbook {
         });
     }
 
-    /// Accepts all lapses that an exclusion would refuse, for one allowed absence from `now`.
+    /// Notes that an amendment has enough ballots while `chain` holds its end.
+    pub(crate) fn note_decision(&mut self, chain: &ChainState) {
+        self.decided = Some(Decided::at(chain));
+    }
+
+    /// Whether the lapse of `round` after the state `before` would end the run without the electors' decision.
+    pub(crate) fn disputes_release(&self, before: &ChainState, round: Round, now: Micros, absence: Micros) -> bool {
+        let releases_end = before.held_since().is_some_and(|since| since <= round);
+        releases_end && self.decided == Some(Decided::at(before)) && !self.is_waived(now, absence)
+    }
+
+    fn is_waived(&self, now: Micros, absence: Micros) -> bool {
+        self.waived_at.is_some_and(|time| now.abs_diff(time) < absence)
+    }
+
+    /// Accepts all lapses that this peer would dispute, for one allowed absence from `now`.
     pub(crate) fn waive_exclusion(&mut self, now: Micros) {
         self.waived_at = Some(now);
     }
@@ -172,8 +206,7 @@ impl Logbook {
         absence: Micros,
     ) -> bool {
         let Some(exclusion) = self.exclusion else { return false };
-        let is_waived = self.waived_at.is_some_and(|time| now.abs_diff(time) < absence);
-        if is_waived || now.saturating_sub(exclusion.time) >= absence || !before.is_elector(me) {
+        if self.is_waived(now, absence) || now.saturating_sub(exclusion.time) >= absence || !before.is_elector(me) {
             return false;
         }
         let remaining = before.weight_since(round);

@@ -40,6 +40,15 @@ pub fn after_round(dir: &Path, round: Round) -> String {
     }
 }
 
+/// Says that the last points wait because so many `tokens` of the model are unverified.
+#[doc(hidden)]
+pub fn unverified_in_words(tokens: u64) -> String {
+    format!(
+        "Members have trained up to {} of the model without witnesses, and audits have found that work false or could not check it. The model may be spoiled, so the last points wait. `murmur payout` says how to roll it back or accept it.",
+        count(tokens, "token")
+    )
+}
+
 /// The run has ended. The peer stops next.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "ev", rename = "run_ended")]
@@ -59,6 +68,9 @@ pub struct RunEnded {
     /// Whether the last statement can still come, when absent members return or lapse.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_members: bool,
+    /// An upper bound on the model's tokens that no audit has verified; absent unless the last points wait for that reason.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unverified_tokens: Option<u64>,
     /// Root of the final model; absent if this peer could not get the model.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model_root: Option<Hash>,
@@ -88,6 +100,7 @@ impl RunEnded {
             contested: !chain.has_ended_for_good(config),
             model_root: model.filter(|(round, _)| *round > trained).map(|(_, root)| root),
             awaits_members,
+            unverified_tokens: chain.held_end(config).map(|held| held.unverified_tokens),
             ruin: None,
             repairs: repairs::of_charter(&chain.charter(), config),
         })
@@ -126,7 +139,9 @@ impl RunEnded {
                 count(self.unproven_points, "point")
             );
         }
-        if self.awaits_members {
+        if let Some(tokens) = self.unverified_tokens {
+            text += &format!(" {}", unverified_in_words(tokens));
+        } else if self.awaits_members {
             text += " Members with a third of the recent work, or with unaudited work, are absent, so the last points are not final yet. `murmur payout` lists every share, and says whose signatures are missing and how to get them.";
         } else if self.contested {
             text += " Members with at most half of the votes went on alone, so their points since then are not final, and there is no last statement. If the others have ended the run, start this peer again while one of theirs runs.";

@@ -111,6 +111,8 @@ fn why_waiting(chain: &ChainState, config: &RunConfig, account: &Account) -> Str
     } else if !chain.awaited_electors(config).is_empty() {
         "members with a third of the recent work, or with unaudited work, are absent; `murmur payout` names them"
             .to_owned()
+    } else if chain.held_end(config).is_some() {
+        "much of the model is unverified, so the members must roll it back or accept it; see `murmur payout`".to_owned()
     } else if batches > 0 {
         format!(
             "this run has so many accounts that it keeps a new one only after more work. Train on {batches} more batches before a long break, or the points are lost"

@@ -151,6 +151,7 @@ class Vote(Common, total=False):
 
 
 class Propose(Vote, total=False):
+    accept_model: bool | None
     add_text: Settings | None
     keep_portions: str | None
     earliest: Integer | None

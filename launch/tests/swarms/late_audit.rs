@@ -1,5 +1,5 @@
 //! One of four friends works alone, for longer than ordinary audits keep their data. The others return, and audit that work.
-//! If they do not get its data, they reclaim the run.
+//! If they do not get its data, they reclaim the run. If it has finished the training with false work, they roll that back.
 
 use std::path::Path;
 
@@ -65,6 +65,58 @@ fn work_that_a_member_does_alone_is_paid_after_a_late_audit() {
     assert!(final_points() < earned - 50);
     let _friends = come();
     until(home, "the pay of the night", 150, || final_points() >= earned);
+}
+
+#[test]
+fn friends_roll_back_a_training_that_a_cheat_has_finished_alone() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    common::run_file(home, "finish", RUN);
+    let new = ["new", "run.toml", "--wait-for", "4", "--unsafe-economics"];
+    let founder = up(home, "a", &[&new[..], &["--set", "training.end_tokens=70000"]].concat());
+    let [owl, b, c] = ["owl", "b", "c"].map(|name| up(home, name, &["join", &ticket(home, "a")]));
+    let friends = [founder, b, c];
+    wait(home, "owl", &["round>=12"]);
+    friends.iter().for_each(interrupt);
+    for mut peer in friends {
+        assert_eq!(ends_within(&mut peer.0, 60), Some(0));
+    }
+    common::leave(home, "owl", owl);
+    let mut cheat = up(home, "owl", &["peer", "--cheat", "data"]);
+    until(home, "the false finish", 150, || {
+        !events(home, "owl", "run_ended").is_empty()
+    });
+    assert!(ends_within(&mut cheat.0, 30).is_some());
+
+    let _owl = up(home, "owl", &["join"]);
+    until(home, "the restart", 60, || events(home, "owl", "started").len() == 3);
+    let names = ["a", "b", "c"];
+    let friends = names.map(|name| up(home, name, &["join", &ticket(home, "owl")]));
+    let payout = || json(&murmur(home, &["payout", "--json", "--dir", "a"]));
+    until(home, "the held end", 150, || payout()["unverified"].is_object());
+    let sound_round = payout()["unverified"]["sound_round"].to_string();
+    let advice = String::from_utf8(murmur(home, &["payout", "--dir", "a"]).stdout).unwrap();
+    assert!(advice.contains(&format!("--restore {sound_round} ")), "{advice}");
+    let propose = ["propose", "--restore", &sound_round, "--reason", "retrain", "--yes"];
+    let proposed = json(&murmur(home, &[&propose[..], &["--json", "--dir", "a"]].concat()));
+    for name in ["b", "c"] {
+        until(home, "a vote", 60, || {
+            let vote = ["vote", proposed["id"].as_str().unwrap(), "yes", "--dir", name];
+            murmur(home, &vote).status.success()
+        });
+    }
+
+    for (name, mut peer) in names.into_iter().zip(friends) {
+        assert_eq!(ends_within(&mut peer.0, 240), Some(0), "{}", said(home, name));
+        let ended = events(home, name, "run_ended").pop().unwrap();
+        assert!(
+            ended["contested"] == false && ended["points"].as_u64() > Some(0),
+            "{ended}"
+        );
+    }
+    assert_eq!(events(home, "a", "amendment_passed").len(), 1);
+    assert_eq!(payout()["members"].as_array().unwrap().len(), 3);
+    assert!(murmur(home, &["ledger", "verify", "--dir", "c"]).status.success());
 }
 
 #[test]

@@ -80,6 +80,11 @@ impl Ledger {
         self.get(&Part::Electorate.id()).is_some()
     }
 
+    /// Undoes [`Self::set_settled`].
+    pub(in crate::chain) fn clear_settled(&mut self) {
+        self.discard(&Part::Settled.id());
+    }
+
     fn part<T: Canonical>(&self, part: Part) -> Result<Option<T>, WireError> {
         let account = self.get(&part.id());
         account

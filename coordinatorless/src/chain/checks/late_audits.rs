@@ -9,16 +9,21 @@
 //!
 //! Silence has no penalty, but peers keep the data for a limited time. Work that is still not cleared then is not paid.
 //!
-//! At the run's end, points vest only when all spans are cleared, or when a quorum and the authors of large spans have attended, and no
-//! audit has gone on for the usual wait.
+//! The run's end [waits](wait) for late audits, and is [held](hold) if much of the model stays unverified.
 //!
 //! **Limits.** A cheat can refuse to open its false rounds. It is then paid if enough auditors have drawn none of them.
 //! Late audits do not cover sums by slice. `receipts.rs` pays for them.
+
+pub(crate) mod hold;
+mod unverified;
+mod wait;
 
 use std::ops::RangeInclusive;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use self::unverified::Unverified;
+use self::wait::Wait;
 use super::receipts::{Bounties, Receipt, reached_by_a_third};
 use crate::chain::money::ledger::{Account, Grant, REQUIRED_PROOFS};
 use crate::chain::state::ChainState;
@@ -31,18 +36,14 @@ use crate::wire::Scheme;
 
 /// The `draw` of a late audit's task and verdict. No record contains such a verdict.
 pub(crate) const LATE_DRAW: u8 = 2;
-/// Work can be audited for the planned rounds of two allowed absences, within these bounds. Rounds in gaps do not count.
+/// Work can be audited for the planned rounds of two allowed absences, within these bounds. Idle rounds and those in gaps do not count.
 const KEPT_ROUNDS: RangeInclusive<u64> = 1024..=65_536;
-/// The most rounds for which one elector's audits delay the run's end.
-const MAX_DELAY: u64 = 128;
-/// The run's end waits for an absent author who would lose one in this many parts of all points.
-const AWAITED_PARTS: u128 = 100;
 
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Gap {
     pub first: Round,
     pub last: Round,
-    /// The gap's time on a clock that counts only the rounds outside gaps.
+    /// The gap's time on a clock that counts only the rounds that age work.
     pub time: u64,
 }
 
@@ -91,6 +92,8 @@ pub(crate) struct Span {
     pub member: PeerId,
     pub first: Round,
     pub last: Round,
+    /// The part of this work that can hold the run's end. A rollback or the electors' consent takes it away.
+    unverified: Unverified,
     /// Auditors, each with the round up to which its samples have matched.
     matches: Vec<(PeerId, Round)>,
     /// Auditors, each with the round that it has found false.
@@ -133,35 +136,13 @@ impl Span {
     fn begin_after(&mut self, round: Round, gaps: &Gaps) {
         let rest = gaps.within(round.next(), self.last).next();
         self.first = rest.map_or(self.last.next(), |rounds| Round(*rounds.start()));
+        self.unverified = self.unverified.within(gaps, self.first, self.last);
     }
-}
 
-/// The wait for late audits at the run's end.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
-struct Wait {
-    /// The round in which points would have vested.
-    since: Round,
-    /// The round by which more than 2/3 of the electorate had attended that round.
-    quorum_in: Option<Round>,
-    /// Whether the awaited authors have attended since then.
-    is_attended: bool,
-    /// The last round in which the wait has begun, got its quorum, or was prolonged by an attestation.
-    renewed: Round,
-    /// The number of rounds by which each elector has prolonged the wait.
-    delays: Vec<(PeerId, u64)>,
-}
-
-impl Wait {
-    /// Renews the wait for an elector's attestation. The rounds since the last renewal count against the elector's allowance.
-    fn prolong(&mut self, auditor: PeerId, now: Round) {
-        let known = self.delays.extract_if(.., |(id, _)| *id == auditor).next();
-        let mut delay = known.map_or(0, |(_, delay)| delay);
-        if delay < MAX_DELAY {
-            // Without a quorum, the run would have waited anyway.
-            delay += if self.is_attended { now.0 - self.renewed.0 } else { 1 };
-            self.renewed = now;
-        }
-        self.delays.push((auditor, delay));
+    fn add_work(&mut self, gaps: &Gaps, round: Round, tokens: u64, audit_permille: u32) {
+        self.last = round;
+        self.unverified.add_round(gaps, round, tokens);
+        self.bounties.add_work(tokens, audit_permille);
     }
 }
 
@@ -170,12 +151,15 @@ impl Wait {
 pub(crate) struct Unwitnessed {
     /// The round after the last witnessed one, if it is decided.
     since: Option<Round>,
-    /// The number of rounds in gaps, since the last time without any. They age no work, because a lone member sets their pace.
-    gap_rounds: u64,
-    /// The gaps whose data peers keep: the present one, and those with work of a span.
+    /// The number of idle rounds and of rounds in gaps, since the last time without gaps. They age no work, because a lone voter
+    /// sets their pace.
+    unaged_rounds: u64,
+    /// The gaps whose data peers keep: the present one, and those with work of a span or abandoned work.
     pub gaps: Gaps,
     /// Sorted by member.
     pub spans: Vec<Span>,
+    /// The work of spans whose pay is gone, as after a conviction. Nobody audits it any more, but it is in the model.
+    abandoned: Unverified,
     wait: Option<Wait>,
 }
 
@@ -201,8 +185,8 @@ impl Unwitnessed {
     }
 
     fn add_round<'a>(&mut self, config: &RunConfig, now: Round, work: impl Iterator<Item = &'a Contribution>) {
-        self.gap_rounds += 1;
-        let time = now.0 - self.gap_rounds;
+        self.unaged_rounds += 1;
+        let time = now.0 - self.unaged_rounds;
         match self.gaps.0.last_mut().filter(|gap| gap.last.next() == now) {
             Some(gap) => gap.last = now,
             None => self.gaps.0.push(Gap {
@@ -221,29 +205,29 @@ impl Unwitnessed {
                 self.spans.insert(at, new);
                 at
             });
-            self.spans[at].last = now;
-            self.spans[at]
-                .bounties
-                .add_work(commit.tokens, config.verification.audit_permille);
+            self.spans[at].add_work(&self.gaps, now, commit.tokens, config.verification.audit_permille);
         }
     }
 
     /// Returns the last round of the gaps that electors could audit for `kept_rounds`.
     fn expired_until(&self, now: Round, kept_rounds: u64) -> Round {
-        let time = now.0 - self.gap_rounds;
+        let time = now.0 - self.unaged_rounds;
         let old = self.gaps.iter().take_while(|gap| gap.time + kept_rounds <= time);
         old.last().map_or(Round(0), |gap| gap.last)
     }
 
-    /// Forgets the rounds up to `expired`, and the past gaps that no span needs.
+    /// Forgets the rounds up to `expired`, and the past gaps that neither a span nor abandoned work needs.
     fn trim_gaps(&mut self, expired: Round, now: Round) {
+        self.abandoned = self.abandoned.within(&self.gaps, expired.next(), now);
+        let of_spans = self.spans.iter().map(|span| (span.first, span.last));
+        let needed: Vec<(Round, Round)> = of_spans.chain(self.abandoned.rounds()).collect();
         self.gaps.0.retain_mut(|gap| {
             gap.first = gap.first.max(expired.next());
-            let overlaps = |span: &Span| span.first <= gap.last && gap.first <= span.last;
-            gap.first <= gap.last && (gap.last == now || self.spans.iter().any(overlaps))
+            let overlaps = |(first, last): &(Round, Round)| *first <= gap.last && gap.first <= *last;
+            gap.first <= gap.last && (gap.last == now || needed.iter().any(overlaps))
         });
         if self.gaps.0.is_empty() {
-            self.gap_rounds = 0;
+            self.unaged_rounds = 0;
         }
     }
 }
@@ -387,7 +371,9 @@ impl ChainState {
 
     /// Adds this state's record to the gaps unless it is witnessed, and shortens the spans. The record has followed the state `before`.
     pub(in crate::chain) fn update_spans(&mut self, config: &RunConfig, before: &Self, record: &Record) {
-        let Some(electors) = self.electors() else { return };
+        let Some(electors) = self.late_audit_electors() else {
+            return;
+        };
         let now = self.agreed.round;
         let mut all = Unwitnessed::clone(&self.unwitnessed());
         let audited = record.work().filter(|_| config.verification.audit_permille > 0);
@@ -396,6 +382,8 @@ impl ChainState {
             let mut suspects = audited.filter(|one| before.awaits_judges(&one.member)).peekable();
             if suspects.peek().is_some() {
                 all.add_round(config, now, suspects);
+            } else if before.is_idle(config) {
+                all.unaged_rounds += 1;
             }
         } else {
             all.since.get_or_insert(now);
@@ -408,8 +396,14 @@ impl ChainState {
                     self.ledger.bounty_by(self.pay(config), auditor, now, tokens);
                 }
             }
-            all.spans
-                .retain_mut(|span| self.shorten_span(span, &all.gaps, &electors, expired));
+            all.spans.retain_mut(|span| {
+                if self.has_pay_at_stake(span) {
+                    return self.shorten_span(span, &all.gaps, &electors, expired);
+                }
+                all.abandoned.absorb(&all.gaps, std::mem::take(&mut span.unverified));
+                // A lone member's jury can void invented work. Verdicts on it must earn nothing afterwards either.
+                self.has_open_rules() && self.may_get_verdicts(span)
+            });
         }
         // A span loses one grant in each round, and must still find the later ones in its gaps.
         let voided = all.spans.iter().map(|span| span.first.previous());
@@ -423,16 +417,14 @@ impl ChainState {
         rounds.clamp(*KEPT_ROUNDS.start(), *KEPT_ROUNDS.end())
     }
 
+    fn has_pay_at_stake(&self, span: &Span) -> bool {
+        let account = self.ledger.get(&span.member);
+        let last_grant = account.and_then(|account| account.provisional.last());
+        last_grant.is_some_and(|grant| grant.round >= span.first)
+    }
+
     /// Drops the rounds of a span that are cleared or `expired`. Returns whether the span is still needed.
     fn shorten_span(&mut self, span: &mut Span, gaps: &Gaps, electors: &Voters, expired: Round) -> bool {
-        let last_grant = self
-            .ledger
-            .get(&span.member)
-            .and_then(|account| account.provisional.last());
-        if last_grant.is_none_or(|grant| grant.round < span.first) {
-            // A lone member's jury can void invented work. Verdicts on it must earn nothing afterwards either.
-            return self.has_open_rules() && self.may_get_verdicts(span);
-        }
         let account = self.ledger.open(span.member);
         if let Some(until) = span.cleared_until(electors) {
             if !span.matches.is_empty() {
@@ -478,95 +470,6 @@ impl ChainState {
             (span.member, account.provisional.extract_if(first.., waits).collect())
         };
         all.spans.iter().map(take).collect()
-    }
-
-    /// Moves the vesting of the run's end to the next round, if it is due now and late audits may still come.
-    pub(in crate::chain) fn postpone_settlement(&mut self, config: &RunConfig) {
-        let now = self.agreed.round;
-        if self.settles_in(config) != Some(now) {
-            return;
-        }
-        let mut all = Unwitnessed::clone(&self.unwitnessed());
-        let mut wait = all.wait.take().unwrap_or(Wait {
-            since: now,
-            renewed: now,
-            ..Wait::default()
-        });
-        if self.attended_round() >= wait.since {
-            wait.quorum_in.get_or_insert(now);
-        }
-        if !wait.is_attended
-            && wait
-                .quorum_in
-                .is_some_and(|round| self.authors_absent_since(round).is_empty())
-        {
-            wait.is_attended = true;
-            wait.renewed = now;
-        }
-        let is_given_up = wait.is_attended && self.has_run_out(config, &wait);
-        if !all.spans.is_empty() && !is_given_up {
-            all.wait = Some(wait);
-            self.ledger.set_settled(&now.next());
-        }
-        self.keep_unwitnessed(&all);
-    }
-
-    /// Returns the electors with a large span that have neither attended `round` nor lapsed. Only they can open that work to auditors.
-    fn authors_absent_since(&self, round: Round) -> Vec<PeerId> {
-        let all = self.unwitnessed();
-        let is_large = |span: &&Span| {
-            let Some(account) = self.ledger.get(&span.member) else {
-                return false;
-            };
-            let waiting = &account.provisional[first_waiting(account, span)..];
-            // A merged grant has the last round that it pays for.
-            let within = waiting.partition_point(|grant| grant.round < span.last) + 1;
-            let points: u128 = waiting.iter().take(within).map(|grant| grant.points).sum();
-            points >= self.ledger.issued / AWAITED_PARTS
-        };
-        let authors = all.spans.iter().filter(is_large).map(|span| span.member);
-        authors
-            .filter(|id| self.is_elector(id) && self.last_attended_by(id) < Some(round))
-            .collect()
-    }
-
-    /// Returns the absent authors for which the run's end waits.
-    pub(in crate::chain) fn awaited_authors(&self) -> Vec<PeerId> {
-        match self.unwitnessed().wait {
-            Some(Wait {
-                quorum_in: Some(round),
-                is_attended: false,
-                ..
-            }) => self.authors_absent_since(round),
-            _ => Vec::new(),
-        }
-    }
-
-    fn has_run_out(&self, config: &RunConfig, wait: &Wait) -> bool {
-        self.agreed.round.0 - wait.renewed.0 >= self.waiting_rounds(config)
-    }
-
-    /// Whether the run's end waits for late audits.
-    pub(in crate::chain) fn awaits_late_audits(&self) -> bool {
-        self.unwitnessed().wait.is_some()
-    }
-
-    /// Whether the run's end has waited in vain for late auditors.
-    pub(in crate::chain) fn lacks_late_auditors(&self, config: &RunConfig) -> bool {
-        self.unwitnessed()
-            .wait
-            .as_ref()
-            .is_some_and(|wait| self.has_run_out(config, wait))
-    }
-
-    /// Whether half of the end's wait for late audits has passed without news. No pay is at stake before a quorum has come.
-    pub(crate) fn are_late_audits_urgent(&self, config: &RunConfig) -> bool {
-        let is_stale = |since: Round| 2 * (self.agreed.round.0 - since.0) >= self.waiting_rounds(config);
-        self.unwitnessed()
-            .wait
-            .as_ref()
-            .and_then(|wait| Some(wait.quorum_in?.max(wait.renewed)))
-            .is_some_and(is_stale)
     }
 
     /// Writes the part only if it has changed, so that a run without gaps has none.

@@ -71,8 +71,9 @@ impl ChainState {
         Ok(())
     }
 
-    /// Returns the earliest round whose lapse removes all members that have not attended `round`; `None` if there are none, or if
-    /// a third of the remaining weight protests. Protests count only if a third of the electorate remains.
+    /// Returns the earliest round whose lapse does all that the lapse of `round` does: it removes absent members, or releases a
+    /// held end. `None` if it does neither, or if a third of the remaining weight protests. Protests count only if a third of the
+    /// electorate remains.
     pub(crate) fn lapse_before(&self, round: Round) -> Option<Round> {
         let electorate = self.ledger.shared_electorate();
         let remaining = self.weight_since(round);
@@ -84,7 +85,8 @@ impl ChainState {
             .workers
             .iter()
             .map(|worker| worker.attended.next().max(electorate.reclaimed_in));
-        first_missed.filter(|missed| *missed <= round).max()
+        let effective = first_missed.chain(self.held_since());
+        effective.filter(|first| *first <= round).max()
     }
 
     /// The weight of the electors that have attended `round`, and so would remain after its lapse.
@@ -95,7 +97,7 @@ impl ChainState {
     pub(in crate::chain) fn check_lapse(&self, round: Round) -> Result<(), RuleViolation> {
         require(
             round <= self.agreed.round && self.lapse_before(round).is_some(),
-            "its lapse names a future round, removes nobody, or meets protests",
+            "its lapse names a future round, has no effect, or meets protests",
         )
     }
 

@@ -4,9 +4,10 @@
 //!   its portions sets of their own under protocol 18, it takes the place of the last one, once that is used up.
 //! - **A repair** discards only rounds that the electorate has not attended, and lowers the learning rates.
 
+use super::Electorate;
 use crate::chain::state::ChainState;
 use crate::chain::steering::amendments::Amendment;
-use crate::chain::steering::charter::Passed;
+use crate::chain::steering::charter::{Passed, Restore};
 use crate::chain::steering::sets::{PORTION, SET, STAGE, next_portion};
 use crate::config::RunConfig;
 use crate::config::mix::{DataSet, MAIN, Weights, batch_of};
@@ -18,6 +19,8 @@ const RATES: [&str; 2] = ["training.optimizer.lr", "training.outer_lr"];
 const MAX_DIVISOR: f64 = 4.0;
 /// The most repairs during one absence of the electorate.
 const MAX_REPAIRS: usize = 2;
+/// A repair goes back by at most this many snapshots, which is more than five days with the default settings.
+const MAX_REPAIR_POINTS: usize = 256;
 /// The most portions of a set in that time. Each usually doubles the text.
 const MAX_PORTIONS: usize = 3;
 /// An appended portion has at most so many times the sequences of its set.
@@ -37,7 +40,8 @@ fn parse<T: serde::de::DeserializeOwned>(value: &str) -> Option<T> {
 
 impl ChainState {
     pub(crate) fn is_maintenance(&self, first: &RunConfig, amendment: &Amendment) -> bool {
-        self.is_next_portion(first, amendment) || self.is_next_set(first, amendment) || self.is_repair(first, amendment)
+        let adds_text = || self.is_next_portion(first, amendment) || self.is_next_set(first, amendment);
+        !self.holds_end() && (adds_text() || self.is_repair(first, amendment))
     }
 
     /// Counts the amendments of some kind that have passed since the electorate last attended.
@@ -101,11 +105,28 @@ impl ChainState {
             && is_used_up(start.saturating_add(1))
     }
 
+    /// Keeps the snapshots of this state's model that a quorum has not attended beyond. A lone member could otherwise restore a
+    /// discarded model, or claim tokens that the restored one lacks. `restore` is the rollback in this state's record.
+    pub(super) fn update_repair_points(
+        &self,
+        first: &RunConfig,
+        restore: Option<Restore>,
+        electorate: &mut Electorate,
+    ) {
+        let now = self.agreed.round;
+        let attended = electorate.last_of_quorum().map_or(now, |elector| elector.attended);
+        let newest = restore.map_or(now, |restore| restore.round);
+        let points = &mut electorate.repair_points;
+        points.retain(|(round, _)| (attended..=newest).contains(round));
+        if now.0.is_multiple_of(first.storage.snapshot_rounds) {
+            points.push((now, self.model_tokens()));
+        }
+        points.drain(..points.len().saturating_sub(MAX_REPAIR_POINTS));
+    }
+
     fn is_repair(&self, first: &RunConfig, amendment: &Amendment) -> bool {
+        let Some(restore) = amendment.restore else { return false };
         let electorate = self.ledger.shared_electorate();
-        let Some((restore, quorum)) = amendment.restore.zip(electorate.last_of_quorum()) else {
-            return false;
-        };
         let settings = self.settings(first);
         let lowers_rate = |(key, value): &(String, String)| {
             let present = settings.value(key).and_then(|rate| rate.try_into::<f64>().ok());
@@ -113,9 +134,7 @@ impl ChainState {
             RATES.contains(&key.as_str()) && rates.is_some_and(|(old, new)| (old / MAX_DIVISOR..old).contains(&new))
         };
         self.typed_settings(first).steering.self_repair
-            && restore.round.0.is_multiple_of(first.storage.snapshot_rounds)
-            && restore.round >= quorum.attended
-            && restore.tokens >= quorum.attended_tokens
+            && electorate.repair_points.contains(&(restore.round, restore.tokens))
             && self.count_unattended(|passed| passed.restore.is_some()) < MAX_REPAIRS
             && amendment.set.iter().all(lowers_rate)
     }

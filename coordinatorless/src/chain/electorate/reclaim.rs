@@ -67,6 +67,11 @@ impl ChainState {
         self.ledger.shared_electorate().reclaims
     }
 
+    /// The first round after the last reclaim; 0 without one.
+    pub(in crate::chain) fn reclaimed_in(&self) -> Round {
+        self.ledger.shared_electorate().reclaimed_in
+    }
+
     /// Signs this peer's mandate for a `leader`.
     ///
     /// # Errors

@@ -20,7 +20,9 @@
 //! waits as long for the majority, and then ends without a last statement.
 //!
 //! **With an electorate**, the run ends only when the electors have sealed the last statement (R46), and the electors replace absent
-//! signers. Without that seal, the end becomes *overdue* after the same wait. Peers stop then, but records can still follow.
+//! signers. Without that seal, the end becomes *overdue* after the same wait, or at once if the missing electors have signed off.
+//! Peers stop then, but records can still follow.
+//! The same holds while much of the model is unverified (R51).
 //!
 //! The state notes only the round in which points vest, if that is early or waits for late audits (R47). `L` is the last round with work or an amendment, and an ended run has no voters
 //! for a next statement.
@@ -176,8 +178,17 @@ impl ChainState {
     #[doc(hidden)]
     pub fn is_overdue(&self, config: &RunConfig) -> bool {
         self.has_electorate()
-            && (self.has_waited(config) || self.lacks_late_auditors(config))
+            && (self.has_waited(config) || self.lacks_late_auditors(config) || self.awaits_only_leavers(config))
             && !self.has_ended(config)
+    }
+
+    /// Whether the end waits only for electors that have signed off, or have long been gone. Nobody expects them within the hour.
+    fn awaits_only_leavers(&self, config: &RunConfig) -> bool {
+        if self.phase(config) != Phase::Waiting || self.agreed.contested.is_some() || self.has_feasible_late_audit() {
+            return false;
+        }
+        let awaited = self.awaited_electors(config);
+        !awaited.is_empty() && awaited.iter().all(|id| self.member(id).is_none_or(Member::has_left))
     }
 
     /// The open statement, if it is the run's last.

@@ -179,6 +179,13 @@ fn open_rounds(first: &RunConfig) -> u64 {
 }
 
 impl ChainState {
+    /// Whether the next record may still contain an amendment: the last points are not due yet, or the end is held (R51).
+    #[doc(hidden)]
+    pub fn takes_amendments(&self, first: &RunConfig) -> bool {
+        let next = self.agreed.round.next();
+        self.holds_end() || self.settles_in(first).is_none_or(|round| round > next)
+    }
+
     /// Checks that an amendment is open: the next record or a later one may contain it. Returns the settings that it
     /// would give.
     ///
@@ -202,8 +209,11 @@ impl ChainState {
         if amendment.expires.0 > next.0.saturating_add(open_rounds(first)) {
             return Err("it would be open for more than two weeks".to_owned());
         }
-        if self.settles_in(first).is_some_and(|round| round <= next) {
+        if !self.takes_amendments(first) {
             return Err("the run is ending, and its points are final".to_owned());
+        }
+        if self.is_acceptance(first, amendment) && !self.holds_end() {
+            return Err("it accepts an unverified model, but the run's end does not wait for that".to_owned());
         }
         // Peers follow a pause at once, and each one that passed would let all other amendments lapse.
         if amendment.only_pauses() && self.is_paused() {
@@ -248,15 +258,23 @@ impl ChainState {
             ));
         }
         let barred = typed.steering.barred;
-        if self.agreed.weights.iter().all(|(id, _)| barred.contains(id)) {
+        // At a held end, the cheat may be the only voter. The members that remain then get the votes.
+        let deciders = if self.holds_end() {
+            self.electorate(first)
+        } else {
+            self.agreed.weights.clone()
+        };
+        if deciders.iter().all(|(id, _)| barred.contains(id)) {
             return Err("it would remove all voters".to_owned());
         }
         Ok(amended)
     }
 
-    /// Whether this key may propose an amendment: that of a steward or an established voter.
+    /// Whether this key may propose an amendment: that of a steward or an established voter, and at a held end that of an elector.
     pub fn may_propose(&self, first: &RunConfig, id: &PeerId) -> bool {
-        self.is_established(id) || self.typed_settings(first).steering.stewards.contains(id)
+        self.is_established(id)
+            || self.typed_settings(first).steering.stewards.contains(id)
+            || (self.holds_end() && self.is_elector(id))
     }
 
     /// The members that decide on amendments, with their weights, sorted: the electors (R44), or in a run without any the voters.
@@ -282,8 +300,12 @@ impl ChainState {
     }
 
     /// The groups that must each pass an amendment: the voters, which must be ready for it, and the electors.
+    /// At a held end, the electors decide alone (R51).
     #[doc(hidden)]
     pub fn deciding_groups(&self, first: &RunConfig, amendment: &Amendment) -> Vec<Vec<(PeerId, u64)>> {
+        if self.holds_end() {
+            return vec![self.electorate(first)];
+        }
         let mut groups = vec![self.ballot_weights(first)];
         if self.has_electorate() && !self.is_maintenance(first, amendment) {
             groups.push(self.electorate(first));

@@ -3,6 +3,7 @@
 mod anchoring;
 mod exclusion;
 mod histories;
+mod hold;
 mod late_audits;
 mod night;
 mod reclaim;
@@ -15,6 +16,7 @@ use self::swarm::{Exit, Swarm};
 use super::*;
 use crate::chain::border::lapse_entry;
 use crate::chain::charter::Restore;
+use crate::chain::ending::Phase;
 
 const PAUSE: (&str, &str) = ("training.steering.paused", "true");
 const LR: &str = "training.optimizer.lr";
@@ -295,6 +297,25 @@ fn a_lone_accuser_takes_no_points_while_most_electors_are_absent() {
     swarm.play(30);
     assert!(!swarm.chain.agreed.disputes.is_empty());
     assert!(swarm.chain.ledger.members().all(|account| account.unpaid == 0));
+}
+
+#[test]
+fn the_end_is_overdue_at_once_if_the_missing_electors_have_signed_off() {
+    // In the second run, a single friend finishes, and its work awaits a late audit.
+    for (stayers, exit, waits) in [
+        (&[2, 3][..], Exit::SignOff, false),
+        (&[3], Exit::SignOff, false),
+        (&[2, 3], Exit::Crash, true),
+    ] {
+        let mut swarm = friends(&[("training.end_tokens", "52000")]);
+        swarm.play(188);
+        swarm.keep(stayers, exit);
+        while swarm.chain.phase(&swarm.config) != Phase::Waiting {
+            swarm.play(1);
+        }
+        swarm.play(2);
+        assert_eq!(!swarm.chain.is_overdue(&swarm.config), waits, "{stayers:?} {exit:?}");
+    }
 }
 
 #[test]

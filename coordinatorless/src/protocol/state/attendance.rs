@@ -24,6 +24,8 @@ pub(in crate::protocol) struct Attendance {
     signed: Option<Mark>,
     /// The time at which a record first counted a commit of this process.
     attends_since: Option<Micros>,
+    /// Whether this process has attended a round of training.
+    has_trained: bool,
     /// The time since which this process has run without attending, and without noting that in the logbook.
     uncounted_since: Option<Micros>,
     has_warned: bool,
@@ -114,14 +116,14 @@ impl State {
         self.attendance.has_warned = false;
         let mut logbook = ctx.logbook.clone();
         if let Some(mark) = signed.filter(|mark| mark.round == record.slot.round) {
+            self.attendance.has_trained |= record.work().next().is_some();
             let timing = &ctx.settings.timing;
             logbook.note_admission((ctx.now - since).min(micros(timing.collect_secs + timing.fetch_secs)));
-            // The time of an absence that makes points wait must be known even if this peer stops soon.
-            let is_undated = |id: &PeerId| {
-                let attended = ctx.chain.last_attended_by(id).unwrap_or_default();
-                ctx.logbook.time_of(attended.next()).is_none()
-            };
-            let is_needed = ctx.chain.awaited_electors(&ctx.config).iter().any(is_undated);
+            // The time since which points wait must be known even if this peer stops soon.
+            let first_missed = |id: PeerId| ctx.chain.last_attended_by(&id).unwrap_or_default().next();
+            let absences = ctx.chain.awaited_electors(&ctx.config).into_iter().map(first_missed);
+            let mut waits = absences.chain(ctx.chain.held_since());
+            let is_needed = waits.any(|since| ctx.logbook.time_of(since).is_none());
             logbook.add(mark, ctx.allowed_absence(), is_needed);
         }
         self.keep_logbook(logbook);
@@ -177,6 +179,16 @@ impl State {
         self.keep_logbook(logbook);
     }
 
+    /// Notes that the electors have decided about a held end, so that the voters cannot end the run without that decision (R51).
+    /// Called once a second, because a lone voter can also stop making records.
+    pub(in crate::protocol) fn watch_held_end(&mut self) {
+        if self.amendments.has_decision(&self.ctx) {
+            let mut logbook = self.ctx.logbook.clone();
+            logbook.note_decision(&self.ctx.chain);
+            self.keep_logbook(logbook);
+        }
+    }
+
     /// Returns the lapse for this peer's next proposal. A refused one comes again, since the voters' clocks get there too.
     pub(in crate::protocol) fn take_lapse(&mut self) -> Option<Round> {
         let ctx = &self.ctx;
@@ -198,13 +210,14 @@ impl State {
         Some(lapse)
     }
 
-    /// Whether this peer has waited long enough for the electors that must seal the end. Each start of the peer waits anew.
+    /// Whether this peer has waited long enough for the electors that must seal the end. A peer that was started after the
+    /// training has come to meet them, so it waits anew.
     pub(in crate::protocol) fn has_waited_for_electors(&self, now: Micros) -> bool {
         let ctx = &self.ctx;
         let Some((overdue, attends)) = self.attendance.overdue_since.zip(self.attendance.attends_since) else {
             return false;
         };
         let wait = micros(ctx.chain.waiting_rounds(&ctx.config) as f64 * ctx.settings.timing.collect_secs);
-        now >= (overdue + FAREWELL).max(attends + wait)
+        now >= overdue + FAREWELL && (self.attendance.has_trained || now >= attends + wait)
     }
 }

@@ -17,6 +17,9 @@ const MAX_OPEN: usize = 16;
 const LONGEST_PAUSE: Micros = 60 * SECOND;
 /// Number of voters that repeat the messages of a signer.
 const REPEATERS: usize = 2;
+/// An amendment with enough ballots counts as censored after so many records without it. Liars with a third of the votes propose
+/// all of them in one of 6,561 cases.
+const OMISSIONS: u32 = 8;
 
 /// An open amendment, with the ballots that this peer knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,6 +71,8 @@ struct Open {
 #[derive(Default)]
 pub(in crate::protocol) struct Amendments {
     open: BTreeMap<Hash, Open>,
+    /// The number of rounds in a row that have begun at a held end with an amendment that could pass.
+    passable_rounds: u32,
 }
 
 impl Amendments {
@@ -77,6 +82,21 @@ impl Amendments {
             open.ballots.retain(|id, (_, kept)| kept.is_own || may_vote(ctx, id));
             ctx.chain.check_amendment(&ctx.config, &open.amendment).is_ok()
         });
+        self.passable_rounds = if self.has_decision(ctx) {
+            self.passable_rounds.saturating_add(1)
+        } else {
+            0
+        };
+        if self.passable_rounds == OMISSIONS + 1 {
+            tracing::warn!(
+                "an amendment has enough votes, but the members that decide the rounds leave it out. This peer will not let the run end without it. Tell the other members, and see `murmur reclaim --help`"
+            );
+        }
+    }
+
+    /// Whether the run's end is held, and this peer has enough ballots for an amendment (R51).
+    pub fn has_decision(&self, ctx: &Context) -> bool {
+        !self.open.is_empty() && ctx.chain.holds_end() && self.enactment(ctx).is_some()
     }
 
     /// Takes a ballot on an open amendment. Drops others without a report: their sender may be a record ahead or behind.
@@ -98,7 +118,7 @@ impl Amendments {
         is_own: bool,
         out: &mut Outbox,
     ) {
-        if may_propose(ctx, &message.signer) {
+        if ctx.chain.may_propose(&ctx.config, &message.signer) {
             let id = amendment.id();
             if let Some(open) = self.open.get_mut(&id) {
                 open.proposed.is_own |= is_own;
@@ -114,11 +134,14 @@ impl Amendments {
     }
 
     /// Returns whether a new amendment gets a place. It replaces an earlier one of its author. If all places are
-    /// taken, a steward or a heavier voter displaces the lightest author.
+    /// taken, a steward or a heavier elector or voter displaces the lightest author.
     fn make_room(&mut self, ctx: &Context, new: &Amendment) -> bool {
+        let electors = ctx.chain.electors();
         let rank = |one: &Amendment| {
             let is_steward = ctx.settings.steering.stewards.contains(&one.author);
-            (is_steward, ctx.voters.weight_of(&one.author), one.expires, one.id())
+            let weight = electors.as_ref().map(|all| all.weight_of(&one.author));
+            let votes = ctx.voters.weight_of(&one.author);
+            (is_steward, weight, votes, one.expires, one.id())
         };
         let is_rival = |one: &&Amendment| is_portion(&one.set) == is_portion(&new.set);
         let all = || self.open.values().map(|open| &open.amendment).filter(is_rival);
@@ -166,11 +189,6 @@ impl Amendments {
     pub fn load(&self) -> usize {
         self.open.values().map(|open| 1 + open.ballots.len()).sum()
     }
-}
-
-/// Does the same as `ChainState::may_propose`, without reading the settings again.
-fn may_propose(ctx: &Context, id: &PeerId) -> bool {
-    ctx.chain.is_established(id) || ctx.settings.steering.stewards.contains(id)
 }
 
 /// Whether a key's ballots are worth keeping and repeating. Anybody can make any number of members without work.

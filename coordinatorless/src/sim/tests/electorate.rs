@@ -184,11 +184,9 @@ fn late_audits_pay_an_honest_night_and_convict_a_false_one() {
                 { at_secs = 120.0, peers = [0, 1, 2], kind = "restart" },
             ]"#;
         let (run, chain) = play_under(PROTOCOL, &format!("{text}\n{liars}"));
-        assert!(
-            run.report.ok && chain.has_ended_for_good(&run.config),
-            "{:#?}",
-            run.report.violations
-        );
+        assert!(run.report.ok, "{:#?}", run.report.violations);
+        assert_eq!(chain.has_ended_for_good(&run.config), liars.is_empty());
+        assert_eq!(chain.held_end(&run.config).is_none(), liars.is_empty());
         let id = Scenario::default().keys(3).id();
         let alone = run
             .records
@@ -203,6 +201,30 @@ fn late_audits_pay_an_honest_night_and_convict_a_false_one() {
     assert!(cheat.final_points() == 0 && cheat.slashed > 0);
     let hider = night(r#"liars = [{ kind = "withheld_opening", peers = [3] }]"#);
     assert!(hider.provisional_points() > hider.final_points());
+}
+
+#[test]
+fn peers_that_stay_release_a_held_end_after_the_stated_time() {
+    let until = |secs: u32| {
+        let text = format!(
+            r#"
+            absence_secs = 900
+            end_tokens = 1500000
+            vesting_rounds = 1500
+            verification.audit_permille = 1
+            liars = [{{ kind = "false_work", peers = [3] }}]
+            faults = [
+                {{ at_secs = 20.0, peers = [0, 1, 2], kind = "leave" }},
+                {{ at_secs = 200.0, peers = [0, 1, 2], kind = "restart" }},
+                {{ at_secs = {secs}, peers = [], kind = "heal" }},
+            ]"#
+        );
+        play_under(PROTOCOL, &text)
+    };
+    let (run, chain) = until(1050);
+    assert!(chain.held_end(&run.config).is_some());
+    let (run, chain) = until(1500);
+    assert!(chain.has_ended_for_good(&run.config) && chain.electors().unwrap().len() == 3);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Tests with a member that stays alone for a night, and then shuts its three friends out (R48).
 
 use super::World;
+use crate::chain::amendments::{Amendment, Ballot};
 use crate::chain::border::{Entries, Message};
 use crate::chain::{ChainState, subject};
 use crate::config::{PROTOCOL, Rules};
@@ -27,10 +28,12 @@ enum Censor {
     MostCommits,
     /// The censor keeps one friend's requests and appeals out of the records, and lets the others in.
     OneFriend(PeerId),
+    /// The censor hears neither attestations nor ballots, so its work stays unverified and no amendment passes.
+    Decisions,
 }
 
 impl Censor {
-    /// Whether the censor ignores this message, because it would give the friends their votes.
+    /// Whether the censor ignores this message, because it would give the friends their say.
     fn refuses_admission(self, message: &Signed) -> bool {
         let rules = Rules::of(PROTOCOL);
         match (self, &message.body) {
@@ -40,6 +43,9 @@ impl Censor {
                 !entries.appeals.is_empty() || entries.membership.iter().any(|one| subject(one) == victim)
             }
             (Self::Commits | Self::MostCommits, _) => matches!(Message::read(message, rules), Ok(Message::Appeal(_))),
+            (Self::Decisions, body) => {
+                body.steers() || matches!(Message::read(message, rules), Ok(Message::Attestation(_)))
+            }
             _ => false,
         }
     }
@@ -95,6 +101,11 @@ impl Adversary for DeafCheat {
 impl World {
     /// Returns a world in which the friends have signed off, and the censor has worked alone for a minute or two.
     fn after_night(censor: Censor) -> Self {
+        Self::after_night_until(None, censor)
+    }
+
+    /// Does the same for a run that ends at `end_tokens`.
+    fn after_night_until(end_tokens: Option<u32>, censor: Censor) -> Self {
         let text = r#"
             rounds = 100000
             limit_secs = 10000.0
@@ -108,6 +119,7 @@ impl World {
         let conditions = Conditions {
             protocol: PROTOCOL,
             absence_secs: Some(ABSENCE_SECS as u32),
+            end_tokens,
             ..Conditions::default()
         };
         let mut world = Self::under(&conditions, &Scenario::from_toml(text).unwrap());
@@ -272,5 +284,33 @@ fn electors_lock_themselves_to_no_statement_of_a_night_that_they_cannot_compute(
         assert!(world.tip(1).agreed.round >= night.agreed.round);
         let locks = &world.peers[1].disk.logbook.locks;
         assert_eq!(locks.allow_signature(&night, &world.config), censor == Censor::Nothing);
+    }
+}
+
+#[test]
+fn electors_whose_decision_is_left_out_refuse_the_release_of_the_end_and_reclaim_the_run() {
+    for has_voted in [false, true] {
+        let mut world = World::after_night_until(Some(2_600_000), Censor::Decisions);
+        world.pass(60);
+        world.wake(&FRIENDS);
+        world.pass(200);
+        let held = world.tip(0);
+        assert!(held.holds_end());
+        let mut amendment = Amendment::new(&held, &world.config, world.id(0), "accept".into());
+        amendment.set = held.acceptance(&world.config).unwrap();
+        let proposal = amendment.sign(&world.peers[0].keys);
+        for peer in FRIENDS.into_iter().filter(|_| has_voted) {
+            let ballot = Ballot::new(amendment.id(), true).sign(amendment.run, &world.peers[peer].keys);
+            world.give(peer, Input::Submitted(&proposal));
+            world.give(peer, Input::Submitted(&ballot));
+        }
+        world.pass(ABSENCE_SECS + 200);
+        assert!(!world.tip(CENSOR).holds_end());
+        assert!(FRIENDS.iter().all(|peer| world.tip(*peer).holds_end() == has_voted));
+        if has_voted {
+            world.reclaim(&FRIENDS, Some(1));
+            world.pass(300);
+        }
+        assert!(world.tip(0).has_ended_for_good(&world.config), "{has_voted}");
     }
 }

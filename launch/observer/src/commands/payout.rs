@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 
 use self::collect::ContractCommand;
 use super::ledger::{balances_after, points, state_after, vesting_terms_of};
-use crate::awaited::{awaited_electors, print_awaited};
+use crate::awaited::{awaited_electors, print_awaited, print_unverified, unverified_model};
 use crate::end::{RunEnded, after_round};
 use crate::names::NameColumn;
 use crate::outlook::Outlook;
@@ -74,26 +74,33 @@ fn table(args: &TableArgs) -> Result<()> {
             "--round {asked}: this run of protocol 8 has not stored the points of this round; leave the option out for those after round {round}"
         )));
     }
-    let awaited = if args.round.is_none() && dir.protocol_8().is_none() {
-        awaited_electors(dir.path(), &state_after(&dir, Some(round))?, &dir.run_config()?)?
-    } else {
-        Vec::new()
-    };
+    let mut awaited = Vec::new();
+    let mut unverified = None;
+    if args.round.is_none() && dir.protocol_8().is_none() {
+        let chain = state_after(&dir, Some(round))?;
+        let config = dir.run_config()?;
+        awaited = awaited_electors(dir.path(), &chain, &config)?;
+        unverified = unverified_model(dir.path(), &chain, &config)?;
+    }
+    let is_waiting = !awaited.is_empty() || unverified.is_some();
     let expected = shares(&ledger, |account| account.vested + account.provisional_points());
     let shares = shares(&ledger, Account::final_points);
     let total: u128 = shares.iter().map(|share| share.points).sum();
     if args.json {
         let mut report = json!({"round": round, "points": points(total), "members": to_json(&shares)});
-        if !awaited.is_empty() {
+        if is_waiting {
             report["expected"] = to_json(&expected);
             report["awaited"] = json!(awaited);
+        }
+        if let Some(model) = &unverified {
+            report["unverified"] = json!(model);
         }
         return print_json(&report);
     }
     if args.csv {
-        if !awaited.is_empty() {
+        if is_waiting {
             tracing::warn!(
-                "this table lacks points that wait for absent members; `murmur payout` without --csv names them"
+                "this table lacks points that wait for absent members or for a vote; `murmur payout` without --csv names them"
             );
         }
         print!("{}", to_csv(round, &shares)?);
@@ -111,11 +118,17 @@ fn table(args: &TableArgs) -> Result<()> {
         println!("Final points {when}: {} in total.", thousands(total));
         print_shares(dir.path(), &shares);
     }
-    if !awaited.is_empty() {
+    if is_waiting {
         println!("\nAll points, including those that are not final yet:");
         print_shares(dir.path(), &expected);
+    }
+    if !awaited.is_empty() {
         println!();
         print_awaited(dir.path(), &awaited);
+    }
+    if let Some(model) = &unverified {
+        println!();
+        print_unverified(dir.path(), model);
     }
     Ok(())
 }

@@ -220,7 +220,11 @@ impl Change<'_> {
         let is_moved =
             self.old.end_tokens() != self.new.end_tokens() || self.amendment.sets("training.schedule.total_tokens");
         let is_falling = is_moved && training.schedule.shape != ScheduleShape::Constant;
+        let ends = self.chain.is_acceptance(self.old, self.amendment) || !self.chain.holds_end();
         match self.new.end_tokens() {
+            Some(end) if end <= self.tokens() && !ends => {
+                lines.push("the run's end still waits for a decision about its unverified model".to_owned());
+            }
             Some(end) if end <= self.tokens() => lines.push("so the run ends at once, and for good".to_owned()),
             Some(end) if is_falling && end < total => lines.push(format!(
                 "so the run ends after {} (end_tokens), before its schedule does",

@@ -6,6 +6,7 @@ use coordinatorless::chain::ending::Phase;
 use coordinatorless::config::RunConfig;
 use coordinatorless::node::NodeStatus;
 use coordinatorless::types::PeerId;
+use observer::end::unverified_in_words;
 use observer::health::{Cause, time};
 use observer::output::quoted;
 use observer::peer_dir::PeerDir;
@@ -23,6 +24,10 @@ pub const ASK_THE_OTHERS: &str = "The others may have ended the run already. Ask
 /// Returns the peer's health, or `None` while the run trains. `lacks_votes`: too few members answer to decide a record.
 pub fn health(node: &NodeStatus, config: &RunConfig, lacks_votes: bool, dir: &Path) -> Option<Condition> {
     let absent = || votes::absent_in_pause(node, config, dir).map_or(String::new(), |text| text + " ");
+    if let Some(held) = node.chain.held_end(config).filter(|_| !lacks_votes) {
+        let problem = unverified_in_words(held.unverified_tokens);
+        return Some(Kind::Idle.harmless(format!("Training is complete. {problem}")));
+    }
     let doing = match node.chain.phase(config) {
         Phase::Training => return None,
         Phase::Paused if lacks_votes => {

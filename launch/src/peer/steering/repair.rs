@@ -117,8 +117,7 @@ impl Repair {
     /// The disk fails, or this peer cannot describe the last good model.
     pub fn update(&mut self, setup: &Setup, node: &NodeStatus, open: &[Open]) -> Result<Vec<Hash>> {
         let (chain, first) = (&node.chain, &setup.context.config);
-        let is_settled = |round: Round| round <= chain.agreed.round.next();
-        if !chain.typed_settings(first).steering.self_repair || chain.settles_in(first).is_some_and(is_settled) {
+        if !chain.typed_settings(first).steering.self_repair || !chain.takes_amendments(first) {
             setup.steering.end_only_with(None);
             return Ok(Vec::new());
         }

@@ -2,14 +2,13 @@
 
 use super::*;
 use crate::chain::border::attestations_entry;
-use crate::chain::ending::Phase;
 use crate::chain::late_audits::{Attestation, Progress, SignedAttestation};
 use crate::chain::receipts::{Excerpt, Receipt};
 
-const ALL: [usize; 4] = [0, 1, 2, 3];
+pub(super) const ALL: [usize; 4] = [0, 1, 2, 3];
 
 /// Four friends, of which the last one has worked alone.
-fn after_a_night(set: &[(&str, &str)]) -> Swarm {
+pub(super) fn after_a_night(set: &[(&str, &str)]) -> Swarm {
     let mut swarm = friends(set);
     swarm.keep(&[3], Exit::SignOff);
     swarm.play(40);
@@ -43,12 +42,12 @@ fn decide(swarm: &mut Swarm, mut all: Vec<SignedAttestation>) -> bool {
         .is_ok()
 }
 
-fn attest(swarm: &mut Swarm, auditor: usize, progress: Progress) -> bool {
+pub(super) fn attest(swarm: &mut Swarm, auditor: usize, progress: Progress) -> bool {
     let signed = sign(swarm, auditor, progress);
     decide(swarm, vec![signed])
 }
 
-fn whole_match(swarm: &Swarm, member: usize) -> Progress {
+pub(super) fn whole_match(swarm: &Swarm, member: usize) -> Progress {
     let member = swarm.id(member);
     Progress::MatchedUntil(member, swarm.chain.unwitnessed().span(&member).unwrap().last)
 }
@@ -112,7 +111,8 @@ fn an_accusation_undoes_a_match_and_a_second_one_convicts() {
 
 #[test]
 fn the_end_waits_for_a_quorum_and_for_replays_but_not_for_ever() {
-    let mut swarm = after_a_night(&[("training.end_tokens", "4096")]);
+    // This night is too short to hold the end.
+    let mut swarm = after_a_night(&[("training.end_tokens", "3328")]);
     assert!(swarm.chain.is_overdue(&swarm.config));
     assert!(!swarm.chain.are_late_audits_urgent(&swarm.config));
     swarm.keep(&ALL, Exit::SignOff);
@@ -127,7 +127,7 @@ fn the_end_waits_for_a_quorum_and_for_replays_but_not_for_ever() {
     assert!(attest(&mut audited, 1, whole_match(&swarm, 3)));
     audited.play(12);
     assert!(audited.chain.has_ended_for_good(&swarm.config));
-    assert!(final_points(&audited, 3) > 2 * final_points(&audited, 0));
+    assert!(final_points(&audited, 3) >= final_points(&audited, 0) * 4 / 3);
 
     assert!((0..40).any(|_| !attest(&mut swarm, 0, Progress::Replaying)));
     swarm.play(12);

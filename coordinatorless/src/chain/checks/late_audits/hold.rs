@@ -1,0 +1,163 @@
+//! Holds a run's end while much of its model is unverified (R51).
+//!
+//! A lone member can finish the training in minutes with false updates. Late audits deny it the pay, but its updates stay in the
+//! model. So if a tenth of the model's tokens come from work that no late audit has cleared, the last points do not vest until:
+//! - late audits clear that work,
+//! - the electors roll the model back, so that training goes on,
+//! - the electors accept the model, by an amendment that gives `end_tokens` its present value, or
+//! - one allowed absence has passed since a quorum came. A lapse proves that time (R45).
+//!
+//! The electors alone decide the amendments of this time, because the cheat may have all votes.
+
+use super::unverified::Unverified;
+use super::{Gap, Unwitnessed};
+use crate::chain::state::ChainState;
+use crate::chain::steering::amendments::Amendment;
+use crate::config::RunConfig;
+use crate::config::steering::keys;
+use crate::types::*;
+
+/// The end is held if one in this many parts of the model's tokens is unverified.
+const HELD_PARTS: u64 = 10;
+/// The advised rollback may leave less than one in this many parts of the tokens unverified. It saves the honest work since then.
+const TOLERATED_PARTS: u64 = 100;
+
+/// An end that waits for the electors' decision about the model.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct HeldEnd {
+    /// An upper bound on the model's unverified tokens.
+    pub unverified_tokens: u64,
+    /// The round of the last snapshot before that work.
+    pub sound_round: Round,
+    /// The author of most of the work that is neither cleared nor found false, if that work alone holds the end.
+    pub main_author: Option<PeerId>,
+    /// The round whose lapse releases the end.
+    pub since: Round,
+}
+
+impl Unwitnessed {
+    fn unverified(&self) -> impl Iterator<Item = &Unverified> {
+        let of_spans = self.spans.iter().map(|span| &span.unverified);
+        of_spans.chain([&self.abandoned])
+    }
+
+    fn unverified_tokens(&self) -> u64 {
+        self.unverified().map(Unverified::tokens).fold(0, u64::saturating_add)
+    }
+
+    /// Stops counting the work after `round` as unverified. Its pay still waits for late audits.
+    fn dismiss_after(&mut self, round: Round) {
+        self.abandoned = self.abandoned.within(&self.gaps, Round(0), round);
+        for span in &mut self.spans {
+            span.unverified = span.unverified.within(&self.gaps, Round(0), round);
+        }
+    }
+}
+
+impl ChainState {
+    /// Whether these `tokens` are at least one in so many `parts` of the model's.
+    fn reaches_share(&self, tokens: u64, parts: u64) -> bool {
+        tokens > 0 && tokens >= self.model_tokens() / parts
+    }
+
+    pub(super) fn has_unverified_model(&self) -> bool {
+        self.reaches_share(self.unwitnessed().unverified_tokens(), HELD_PARTS)
+    }
+
+    /// Whether training is complete, but the last points wait because much of the model is unverified.
+    #[doc(hidden)]
+    pub fn holds_end(&self) -> bool {
+        self.awaits_late_audits() && self.has_unverified_model()
+    }
+
+    /// The round whose lapse releases a held end: the first one after a quorum has come, or after a later reclaim.
+    pub(crate) fn held_since(&self) -> Option<Round> {
+        let quorum_in = self.unwitnessed().wait.as_ref()?.quorum_in?;
+        let since = quorum_in.next().max(self.reclaimed_in());
+        self.has_unverified_model().then_some(since)
+    }
+
+    /// Describes a held end, unless late audits that are in progress may still release it.
+    #[doc(hidden)]
+    pub fn held_end(&self, config: &RunConfig) -> Option<HeldEnd> {
+        let since = self.held_since()?;
+        let all = self.unwitnessed();
+        if !self.is_overdue(config) && !self.reaches_share(all.abandoned.tokens(), HELD_PARTS) {
+            return None;
+        }
+        let largest = all.spans.iter().max_by_key(|span| span.unverified.tokens());
+        let main = largest.filter(|span| self.reaches_share(span.unverified.tokens(), HELD_PARTS));
+        Some(HeldEnd {
+            unverified_tokens: all.unverified_tokens().min(self.model_tokens()),
+            sound_round: self.sound_round(config)?,
+            main_author: main.map(|span| span.member),
+            since,
+        })
+    }
+
+    /// Returns the round of the last kept snapshot whose model has next to no unverified work.
+    fn sound_round(&self, config: &RunConfig) -> Option<Round> {
+        let all = self.unwitnessed();
+        let spoils_model = |gap: &&Gap| {
+            let so_far = |work: &Unverified| work.within(&all.gaps, Round(0), gap.last).tokens();
+            let tokens = all.unverified().map(so_far).fold(0, u64::saturating_add);
+            self.reaches_share(tokens, TOLERATED_PARTS)
+        };
+        let gap = all.gaps.iter().find(spoils_model)?;
+        let mut round = gap.base(config.storage.snapshot_rounds);
+        // The snapshot before the gap may be one that an earlier rollback has discarded.
+        for passed in self.charter().passed().iter().rev() {
+            if let Some(restore) = passed.restore
+                && (restore.round..=passed.round).contains(&round)
+            {
+                round = restore.round;
+            }
+        }
+        Some(round)
+    }
+
+    /// Returns the settings of the amendment that accepts the model; `None` in a run without an electorate or without an end.
+    #[doc(hidden)]
+    pub fn acceptance(&self, config: &RunConfig) -> Option<Vec<(String, String)>> {
+        let end_tokens = self.end_tokens(config).filter(|_| self.has_electorate())?;
+        Some(vec![(keys::END_TOKENS.to_owned(), end_tokens.to_string())])
+    }
+
+    /// Whether an amendment accepts the model. It is open only at a held end, so nobody collects its ballots in advance.
+    #[doc(hidden)]
+    pub fn is_acceptance(&self, config: &RunConfig, amendment: &Amendment) -> bool {
+        amendment.restore.is_none() && self.acceptance(config).is_some_and(|set| set == amendment.set)
+    }
+
+    /// Releases a held end if the lapse of `round` proves that the electors have had their time.
+    pub(in crate::chain) fn release_end_by_lapse(&mut self, round: Round) {
+        if self.held_since().is_some_and(|since| since <= round) {
+            let mut all = Unwitnessed::clone(&self.unwitnessed());
+            all.dismiss_after(Round(0));
+            self.keep_unwitnessed(&all);
+        }
+    }
+
+    /// Follows an amendment that this state's record has passed after the state `before`.
+    pub(in crate::chain) fn follow_decision_on_model(
+        &mut self,
+        config: &RunConfig,
+        before: &Self,
+        amendment: &Amendment,
+    ) {
+        if !self.has_electorate() {
+            return;
+        }
+        let mut all = Unwitnessed::clone(&self.unwitnessed());
+        if before.is_acceptance(config, amendment) {
+            all.dismiss_after(Round(0));
+        } else if let Some(restore) = amendment.restore {
+            all.dismiss_after(restore.round);
+        }
+        if !self.is_trained(config) {
+            all.wait = None;
+            self.ledger.clear_settled();
+        }
+        self.keep_unwitnessed(&all);
+    }
+}
