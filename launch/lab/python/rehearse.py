@@ -2,8 +2,8 @@
 
 A seed draws the kind of run, the members' speeds and options, and ordinary events such as rests and power cuts. The
 rehearsal fails if the final points do not match the work, if a peer misleads its user, or if a peer does not start
-again, end by itself, and have the common model. With an odd seed, a small member tries to remove the others whenever
-it is alone. Nobody fakes work. The rehearsal needs root, a C and a C++ compiler, iproute2 and util-linux.
+again, end by itself, and have the common model. With an odd seed, a small member is left alone for a night. Whenever
+it is alone, it fakes its work and tries to remove the others. The rehearsal needs root, a C and a C++ compiler, iproute2 and util-linux.
 
 Exit code: 0 all seeds passed, 1 one failed, 2 wrong usage, or the rehearsal itself cannot run.
 Examples:
@@ -98,6 +98,8 @@ def rehearse(job: Job) -> tuple[int, str]:
                 play.perform()
                 problems, accounts, deviation = judge(computers)
                 shares = f", shares within {deviation:.1%}"
+                if play.usurper and play.usurper.cheated_from:
+                    shares += ", cheat banned" if play.usurper.is_banned() else ", cheat not banned"
             except Failure as failure:
                 problems = [str(failure), *(f'{one.name} says "{one.health()}"' for one in play.present())]
     except KeyboardInterrupt:

@@ -48,6 +48,9 @@ class Computer:
         # The times at which the member went away, and the texts of its health with the times at which they appeared.
         self.departures: list[tuple[float, Act]] = []
         self.said: list[tuple[float, str]] = []
+        # The times at which the peer was started to fake its work, and at which that ended.
+        self.cheated_from: list[float] = []
+        self.cheated_until: list[float] = []
         self.slept_file, self.slept_secs = hosts.folder / f"{self.name}.slept", 0
         self.slept_file.write_bytes(struct.pack("l", 0))
         own = {name: value for name, value in os.environ.items() if not name.startswith(("MURMUR_", "HF_", "XDG_"))}
@@ -104,6 +107,16 @@ class Computer:
             return False
         self.read_events()
         return bool(self.logged("run_ended"))
+
+    def is_cheating(self) -> bool:
+        return len(self.cheated_from) > len(self.cheated_until)
+
+    def has_cheated_at(self, at: float) -> bool:
+        ends = [*self.cheated_until, at]
+        return any(start <= at <= end for start, end in zip(self.cheated_from, ends, strict=False))
+
+    def is_banned(self) -> bool:
+        return bool(self.cheated_from) and "this peer is banned" in self.terminal()
 
     def awaits_members(self) -> bool:
         """Whether the peer has stopped at an end that absent members must still sign."""

@@ -189,6 +189,21 @@ def judge_pay(accounts: list[Account]) -> tuple[list[str], float]:
     return problems, largest
 
 
+def judge_cheat(cheat: Computer, paid: int, honest: list[Computer]) -> list[str]:
+    """False work may be paid only by the luck of a late audit: honest members have drawn a sample, and it has missed that work."""
+    rounds = finished_rounds(cheat)
+    false_rounds = {one.round for one in rounds if cheat.has_cheated_at(one.at)}
+    true_work = sum(one.steps for one in rounds if one.round not in false_rounds) + audits(cheat, honest)[0]
+    if paid <= true_work + 1:
+        return []
+    replays = [replay for computer in honest for replay in REPLAY.findall(computer.terminal())]
+    later = [replay for replay in replays if unix_time(replay[0]) > cheat.cheated_from[0]]
+    replayed = {int(number) for _, member, _, number in later if cheat.id().startswith(member)}
+    if replayed and not replayed & false_rounds:
+        return []
+    return [f"{cheat.name} has {paid} final points for {true_work:g} true steps"]
+
+
 def model_of(computer: Computer) -> str:
     folder = computer.dir.with_suffix(".model")
     computer.ask("export", "--dir", computer.name, folder)
@@ -200,14 +215,17 @@ def differences(what: str, values: dict[str, object]) -> list[str]:
 
 
 def judge(computers: list[Computer], steps_per_point: int = 1) -> tuple[list[str], list[Account], float]:
-    """Returns the problems, the members' accounts, and the largest deviation of a share."""
-    if not (finished := [computer for computer in computers if computer.has_finished()]):
+    """Returns the problems, the honest members' accounts, and the largest deviation of a share."""
+    joined = [computer for computer in computers if computer.events]
+    honest = [computer for computer in joined if not computer.cheated_from]
+    if not (finished := [computer for computer in honest if computer.has_finished()]):
         raise Failure("no peer has seen the end of the run")
     payouts = {one.name: {row["id"]: row["points"] for row in one.report("payout")["members"]} for one in finished}
     points = payouts[finished[0].name]
-    joined = [computer for computer in computers if computer.events]
-    accounts = [account(one, steps_per_point * points.get(one.id(), 0), joined) for one in joined]
+    accounts = [account(one, steps_per_point * points.get(one.id(), 0), joined) for one in honest]
     problems, deviation = judge_pay(accounts)
+    for cheat in (computer for computer in joined if computer.cheated_from):
+        problems += judge_cheat(cheat, steps_per_point * points.get(cheat.id(), 0), honest)
     problems += differences("payouts", {name: sorted(payout.values()) for name, payout in payouts.items()})
-    problems += differences("models", {computer.name: model_of(computer) for computer in joined})
+    problems += differences("models", {computer.name: model_of(computer) for computer in honest})
     return problems, accounts, deviation

@@ -24,6 +24,7 @@ TAKEOVER = "takeover"
 class Play:
     def __init__(self, story: Story, computers: list[Computer], can_gather: bool) -> None:
         self.story, self.computers, self.founder, self.can_gather = story, computers, computers[0], can_gather
+        self.usurper = None if story.usurper is None else computers[story.usurper]
         self.began = time.monotonic()
         self.diary: list[str] = []
         self.problems: list[str] = []
@@ -35,7 +36,7 @@ class Play:
         self.invitation = ""
         self.wants_pause = False
         self.usurped_at = 0.0
-        # When a user last proposed to go on, or voted on each amendment.
+        # When a user last proposed to go on or to end, or voted on each amendment.
         self.resumed_at = 0.0
         self.voted_at: dict[tuple[str, str], float] = {}
 
@@ -44,6 +45,9 @@ class Play:
 
     def present(self) -> list[Computer]:
         return [computer for computer in self.computers if computer.is_on()]
+
+    def honest(self) -> list[Computer]:
+        return [computer for computer in self.computers if not computer.cheated_from]
 
     def perform(self) -> None:
         self.found()
@@ -99,6 +103,7 @@ class Play:
 
     def act(self, event: Event) -> None:
         computer = self.computers[event.member]
+        self.stop_cheating()
         if event.act == Act.JOIN:
             self.join(computer)
         elif event.act == Act.RETURN:
@@ -155,8 +160,9 @@ class Play:
                 raise Failure(f"{computer.name} exits with {computer.exit_code()} at Ctrl-C: {computer.last_words()}")
 
     def bring_back(self, computer: Computer) -> None:
-        if computer.absence is None or computer.has_finished():
+        if computer.absence is None or computer.has_finished() or computer.is_banned():
             return
+        self.stop_cheating()
         self.note(f"{computer.name} comes back")
         self.restart(computer)
 
@@ -192,22 +198,77 @@ class Play:
         if is_stuck and not self.wants_pause and now - self.resumed_at > 3 * BEAT_SECS:
             self.resumed_at = now
             self.propose("paused=false")
+        self.decide_on_model()
+
+    def decide_on_model(self) -> None:
+        """Follows the advice of `murmur payout` if an unverified model holds the end. The seed chooses the amendment."""
+        advised = [one for one in self.honest() if one.is_on() and "roll it back or accept it" in one.health()]
+        if not advised or time.monotonic() - self.resumed_at < 3 * BEAT_SECS:
+            return
+        computer = advised[0]
+        unverified = computer.report("payout").get("unverified")
+        if unverified and not honest_proposals(computer.status.get("amendments", {})):
+            self.resumed_at = time.monotonic()
+            choice = f"--restore={unverified['sound_round']}" if self.story.seed % 4 == 1 else "--accept-model"
+            done = computer.run("propose", choice, "--reason", "rehearsal", "--yes", "--dir", computer.name)
+            self.note(f"{computer.name} proposes {choice}, with exit code {done.returncode}")
+
+    def help_latecomers(self) -> None:
+        """Starts the peers that have stopped at an unsigned end, if a returning member's peer asks for that."""
+        if any("Ask one of them to start its peer again" in one.health() for one in self.present()):
+            for computer in (one for one in self.computers if one.awaits_members() and one.absence is None):
+                self.note(f"{computer.name} starts its peer again, because another member asks for it")
+                computer.start("join")
 
     def usurp(self) -> None:
         """Lets the story's usurper propose to remove all other members, if it is alone. That must never pass."""
-        number = self.story.usurper()
-        if number is None:
+        usurper = self.usurper
+        if usurper is None:
             return
-        usurper = self.computers[number]
         amendments = usurper.status.get("amendments", {})
         if any(one["reason"] == TAKEOVER for one in amendments.get("passed", [])):
             raise Failure(f"{usurper.name} has removed the other members")
-        is_alone = [one for one in self.present() if not one.member.is_server] == [usurper]
-        if is_alone and not amendments.get("open") and time.monotonic() - self.usurped_at > BEAT_SECS:
+        if self.is_alone(usurper) and not amendments.get("open") and time.monotonic() - self.usurped_at > BEAT_SECS:
             self.usurped_at = time.monotonic()
             others = ",".join(one.id() for one in self.computers if one.events and one is not usurper)
             done = usurper.run("propose", f"--set=barred={others}", "--reason", TAKEOVER, "--yes", "--dir", usurper.name)
             self.note(f"{usurper.name} proposes to remove the others, with exit code {done.returncode}")
+
+    def is_alone(self, computer: Computer) -> bool:
+        return [one for one in self.present() if not one.member.is_server] == [computer]
+
+    def start_cheating(self) -> None:
+        """Lets the usurper fake its work, if it is alone and has less than a third of the recent work."""
+        usurper = self.usurper
+        if usurper is None or usurper.is_cheating() or not self.is_alone(usurper):
+            return
+        if "--go-on-alone" in usurper.health():
+            self.note(f"{usurper.name} goes on alone")
+            self.switch_off(usurper)
+            self.switch_on(usurper, "join", "--go-on-alone")
+        elif self.must_train() and sum(one["share"] for one in usurper.report("payout").get("awaited", [])) > 0.7:
+            self.note(f"{usurper.name} begins to fake its work")
+            self.switch_off(usurper)
+            usurper.cheated_from.append(time.time())
+            self.switch_on(usurper, "peer", "--cheat", "data")
+
+    def stop_cheating(self) -> None:
+        usurper = self.usurper
+        if usurper is not None and usurper.is_cheating():
+            self.note(f"{usurper.name} stops faking its work")
+            self.switch_off(usurper)
+            usurper.cheated_until.append(time.time())
+            self.switch_on(usurper, "join")
+
+    def switch_off(self, computer: Computer) -> None:
+        computer.go_away(Act.CTRL_C)
+        self.until(f"{computer.name} stops at Ctrl-C", lambda: computer.exit_code() is not None)
+
+    def switch_on(self, computer: Computer, *words: str) -> None:
+        starts = len(computer.logged("started"))
+        computer.start(*words)
+        computer.absence = None
+        self.until(f"{computer.name} starts again", lambda: len(computer.logged("started")) > starts or not computer.is_on())
 
     def look(self, starting: Computer | None = None) -> None:
         """Reads all peers' news. Fails if a peer other than `starting` has exited before the run's end."""
@@ -224,7 +285,7 @@ class Play:
                         f"{computer.name} follows branch {event['branch']}, which {len(event['survivors'])} began"
                     )
             is_off = computer.absence in (Act.CTRL_C, Act.POWER_CUT) or computer is starting
-            if code is not None and not is_off and not computer.has_finished():
+            if code is not None and not is_off and not computer.has_finished() and not computer.is_banned():
                 raise Failure(f"{computer.name} exits with {code}: {computer.last_words()}")
             has_trained = any(event["ev"] == "round_trained" for event in news)
             if has_trained or not computer.is_on() or not claims_to_train(computer.health()):
@@ -235,6 +296,7 @@ class Play:
                     f'{computer.name} has not trained for {IDLE_SECS} s, and says "{computer.health()}"'
                 )
         self.steer()
+        self.help_latecomers()
         self.usurp()
 
     def until(self, what: str, holds: Callable[[], object], starting: Computer | None = None) -> None:
@@ -270,6 +332,7 @@ class Play:
         return self.has_quorum() and not self.is_paused() and self.progress() < 1
 
     def beat(self) -> None:
+        self.start_cheating()
         records, end = len(self.records), time.monotonic() + BEAT_SECS
         self.until(
             "the next round, although the voters are there",
@@ -278,12 +341,13 @@ class Play:
 
     def finish(self) -> None:
         """Lets the run end, and then brings back the members that have missed the end."""
+        self.stop_cheating()
         if self.story.last_exit:
             self.leave_before_the_end(self.computers[self.story.last_exit[0]], self.story.last_exit[1])
         self.await_the_end()
         if any(computer.awaits_members() for computer in self.computers):
             self.collect_signatures()
-        for computer in self.computers:
+        for computer in self.honest():
             if computer.absence and not computer.has_finished():
                 self.return_after_the_end(computer)
         for server in self.present():
@@ -292,7 +356,7 @@ class Play:
     def collect_signatures(self) -> None:
         """All users start their peers again, as `murmur payout` advises if the last points wait for absent members."""
         for computer in self.computers:
-            if not computer.is_on() and computer.events:
+            if not computer.is_on() and computer.events and not computer.is_banned():
                 self.note(f"{computer.name} starts its peer again, to sign the last points")
                 self.restart(computer)
         self.await_the_end()
@@ -331,7 +395,7 @@ class Play:
 
         while not holds():
             before = rounds()
-            absent = [computer for computer in self.computers if computer.absence and not computer.has_finished()]
+            absent = [one for one in self.computers if one.absence and not one.has_finished() and not one.is_banned()]
             if time.monotonic() > deadline:
                 raise Failure(f"the run has not ended {ENDING_SECS} s after the last event")
             # After the end, the last peers stop by themselves, and a member that came back would find nobody.

@@ -3,7 +3,7 @@
 A story's time is counted in beats. A beat is a round, or a few seconds while the run cannot go on.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from random import Random
 
@@ -21,6 +21,8 @@ MOST_STEPS = 3
 STEP_SECS = {3: 0.85, 2: 1.35, 1: 2.7}
 # Early risers need so many beats to give up on the others, and to train some rounds.
 LONG_MORNING = 11
+# The beats for which the usurper is left alone.
+NIGHT = 10
 
 COMMON = f"""training.seq_len={STEP_TOKENS} training.batch_sequences=1 training.micro_batch=1 held_out_permille=1
     training.max_inner_steps={MOST_STEPS} training.scale.member_batches={MOST_STEPS}
@@ -93,12 +95,8 @@ class Story:
     # This member goes away in this manner shortly before the end, and misses it.
     last_exit: tuple[int, Act] | None
     tokens: int
-
-    def usurper(self) -> int | None:
-        """Returns the member that proposes to remove all others whenever it is alone. Only odd seeds have one."""
-        steps = {number: member.steps for number, member in enumerate(self.members) if not member.is_server}
-        small = [number for number in steps if number > 0 and 2 * steps[number] <= sum(steps.values())]
-        return min(small, key=steps.__getitem__) if small and self.seed % 2 else None
+    # Whenever this small member is alone, it proposes to remove all others, and fakes its work. Only odd seeds have one.
+    usurper: int | None
 
     def title(self) -> str:
         return f"{self.kind}, {self.model}, {len(self.members)} members"
@@ -127,7 +125,11 @@ def draw(seed: int, new: tables.Table, join: tables.Table) -> Story:
         return Member(NAMES[number], dice.choice([3, 3, 2, 1]), line, own, has_pass, is_server)
 
     members = [member(dice, number, number == workers) for number in range(workers + (dice.random() < 0.15))]
-    plot = Plot(dice, members, kind == "open")
+    usurper = workers - 1 if seed % 2 else None
+    if usurper is not None:
+        members[0] = replace(members[0], steps=MOST_STEPS)
+        members[usurper] = replace(members[usurper], steps=1)
+    plot = Plot(dice, members, kind == "open", usurper)
     late = Random(f"{seed} latecomer")
     if len(members) < 4 and late.random() < (0.6 if kind == "open" else 0.15):
         plot.latecomer(len(members), late.randint(0, 6))
@@ -155,13 +157,14 @@ def draw(seed: int, new: tables.Table, join: tables.Table) -> Story:
         events=sorted(plot.events, key=lambda event: event.beat),
         last_exit=leaver if dice.random() < 0.3 and not plot.has_retired else None,
         tokens=max(plot.tokens(), LEAST_TOKENS),
+        usurper=usurper,
     )
 
 
 class Plot:
     """The events of a story. Those of different members may overlap."""
 
-    def __init__(self, dice: Random, members: list[Member], is_open: bool) -> None:
+    def __init__(self, dice: Random, members: list[Member], is_open: bool, usurper: int | None) -> None:
         self.dice, self.members = dice, members
         self.workers = [number for number, member in enumerate(members) if not member.is_server]
         self.strangers = [number for number in self.workers[1:] if is_open and not members[number].has_pass]
@@ -178,6 +181,8 @@ class Plot:
             # A stranger also waits for its entry test.
             self.away[number] |= set(range(max(beat + 1, 8 * (number in self.strangers))))
         self.first = max(5 + 6 * is_open, max(arrivals) + 1)
+        if usurper is not None:
+            self.night_alone(usurper)
         self.last = self.first + dice.randint(3, 10)
         if dice.random() < 0.35:
             self.evening()
@@ -211,6 +216,15 @@ class Plot:
             self.leave(member, act, beat + place, night + LONG_MORNING * (member == late))
         self.idle |= set(range(night, night + LONG_MORNING))
         self.last = max(self.last, night + LONG_MORNING)
+
+    def night_alone(self, member: int) -> None:
+        """Before all other events, the other workers sign off one after the other, and leave this member alone."""
+        others = [other for other in self.workers if other != member]
+        dusk = self.first + 4
+        dawn = dusk + len(others) + NIGHT
+        for place, other in enumerate(others):
+            self.leave(other, self.dice.choice([Act.REST, Act.CTRL_C]), dusk + place, dawn)
+        self.first = dawn + 6
 
     def pause(self) -> None:
         beat = self.dice.randint(self.first, self.last)
