@@ -145,8 +145,8 @@ impl Context {
                 "it drops the members that were absent since round {round}, but by this computer's clock their time is not over"
             ));
         }
-        if record.amendment().is_none() && self.logbook.disputes_release(before, round, now, absence) {
-            return Err("it ends the run with an unverified model, although the members have voted for an amendment. To accept that, run `murmur reclaim --give-up`; otherwise see `murmur reclaim --help`".into());
+        if record.amendment().is_none() && self.logbook.awaits_decision(before, now, absence) {
+            return Err("it goes on without the amendment that the members have voted for, and could end the run with an unverified model. To accept that, run `murmur reclaim --give-up`; otherwise see `murmur reclaim --help`".into());
         }
         // Work that only another branch has counted shows that this peer was online.
         let mut logbook = self.logbook.clone();

@@ -8,7 +8,7 @@
 //!   dropped it before its time.
 //! - A peer also refuses its own lapse, and large ones of others, if it was online, but no record counted it (R48). That lasts
 //!   until records have counted it for nearly as long, or its user overrules it. A quorum can overrule it for the lapse of others.
-//! - A peer refuses the lapse that releases a held end, if it has seen enough ballots for an amendment that has not passed (R51).
+//! - A peer refuses every lapse at a held end, if it has seen enough ballots for an amendment that has not passed (R51).
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -181,10 +181,10 @@ impl Logbook {
         self.decided = Some(Decided::at(chain));
     }
 
-    /// Whether the lapse of `round` after the state `before` would end the run without the electors' decision.
-    pub(crate) fn disputes_release(&self, before: &ChainState, round: Round, now: Micros, absence: Micros) -> bool {
-        let releases_end = before.held_since().is_some_and(|since| since <= round);
-        releases_end && self.decided == Some(Decided::at(before)) && !self.is_waived(now, absence)
+    /// Whether the state `before` still lacks the electors' decision about its held end. A lapse could then release the end, or
+    /// drop the electors that have decided.
+    pub(crate) fn awaits_decision(&self, before: &ChainState, now: Micros, absence: Micros) -> bool {
+        before.holds_end() && self.decided == Some(Decided::at(before)) && !self.is_waived(now, absence)
     }
 
     fn is_waived(&self, now: Micros, absence: Micros) -> bool {

@@ -398,7 +398,7 @@ impl ChainState {
             }
             all.spans.retain_mut(|span| {
                 if self.has_pay_at_stake(span) {
-                    return self.shorten_span(span, &all.gaps, &electors, expired);
+                    return self.shorten_span(span, &all.gaps, &electors, expired, &mut all.abandoned);
                 }
                 all.abandoned.absorb(&all.gaps, std::mem::take(&mut span.unverified));
                 // A lone member's jury can void invented work. Verdicts on it must earn nothing afterwards either.
@@ -424,7 +424,14 @@ impl ChainState {
     }
 
     /// Drops the rounds of a span that are cleared or `expired`. Returns whether the span is still needed.
-    fn shorten_span(&mut self, span: &mut Span, gaps: &Gaps, electors: &Voters, expired: Round) -> bool {
+    fn shorten_span(
+        &mut self,
+        span: &mut Span,
+        gaps: &Gaps,
+        electors: &Voters,
+        expired: Round,
+        abandoned: &mut Unverified,
+    ) -> bool {
         let account = self.ledger.open(span.member);
         if let Some(until) = span.cleared_until(electors) {
             if !span.matches.is_empty() {
@@ -436,6 +443,8 @@ impl ChainState {
             let round = account.provisional[first_waiting(account, span)].round;
             self.ledger.void(span.member, round);
             span.bounties = Bounties::default();
+            // Penalties may have taken the grants before this one, also those of work that has not expired.
+            abandoned.absorb(gaps, span.unverified.within(gaps, expired.next(), round));
             span.begin_after(round, gaps);
         }
         for findings in [&mut span.matches, &mut span.accusations] {

@@ -226,3 +226,23 @@ fn an_early_hidden_round_costs_no_honest_work_after_it() {
     swarm.play(60);
     assert!(ends(swarm));
 }
+
+#[test]
+fn the_expiry_of_an_old_round_does_not_erase_a_later_night_whose_pay_is_gone() {
+    let mut swarm = friends(&[
+        ("training.steering.absence_secs", "600"),
+        ("training.end_tokens", "360000"),
+    ]);
+    swarm.keep(&[CHEAT], Exit::SignOff);
+    swarm.keep(&ALL, Exit::SignOff);
+    swarm.play(1000);
+    swarm.keep(&[CHEAT], Exit::SignOff);
+    swarm.play(1000);
+    swarm.keep(&ALL, Exit::SignOff);
+    swarm.play(8);
+    let grants = &mut swarm.chain.ledger.open(swarm.keys[CHEAT].id()).provisional;
+    grants.drain(..grants.len() - 1);
+    swarm.play(200);
+    assert_eq!(swarm.chain.unaudited_from(&swarm.id(CHEAT)), None);
+    assert!(swarm.chain.held_end(&swarm.config).unwrap().unverified_tokens >= 1000 * 64);
+}
