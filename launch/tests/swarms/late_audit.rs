@@ -73,7 +73,7 @@ fn friends_roll_back_a_training_that_a_cheat_has_finished_alone() {
     let home = home.path();
     common::run_file(home, "finish", RUN);
     let new = ["new", "run.toml", "--wait-for", "4", "--unsafe-economics"];
-    let founder = up(home, "a", &[&new[..], &["--set", "training.end_tokens=70000"]].concat());
+    let founder = up(home, "a", &[&new[..], &["--set", "training.end_tokens=50000"]].concat());
     let [owl, b, c] = ["owl", "b", "c"].map(|name| up(home, name, &["join", &ticket(home, "a")]));
     let friends = [founder, b, c];
     wait(home, "owl", &["round>=12"]);
@@ -83,9 +83,12 @@ fn friends_roll_back_a_training_that_a_cheat_has_finished_alone() {
     }
     common::leave(home, "owl", owl);
     let mut cheat = up(home, "owl", &["peer", "--cheat", "data"]);
-    until(home, "the false finish", 150, || {
-        !events(home, "owl", "run_ended").is_empty()
-    });
+    while events(home, "owl", "run_ended").is_empty() {
+        let rounds = decided(home, "owl").len();
+        until(home, "the next false round, or the finish", 120, || {
+            decided(home, "owl").len() > rounds || !events(home, "owl", "run_ended").is_empty()
+        });
+    }
     assert!(ends_within(&mut cheat.0, 30).is_some());
 
     let _owl = up(home, "owl", &["join"]);
