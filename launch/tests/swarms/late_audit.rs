@@ -118,7 +118,14 @@ fn friends_roll_back_a_training_that_a_cheat_has_finished_alone() {
         );
     }
     assert_eq!(events(home, "a", "amendment_passed").len(), 1);
-    assert_eq!(payout()["members"].as_array().unwrap().len(), 3);
+    // The cheat keeps the points of its honest evening that have vested, but gets none for its night.
+    let points = |name| {
+        let id = events(home, name, "started")[0]["peer"].clone();
+        let members = payout()["members"].as_array().unwrap().clone();
+        let own = members.iter().find(|one| one["id"] == id);
+        own.map_or(0, |one| one["points"].as_u64().unwrap())
+    };
+    assert!(names.iter().all(|name| points(name) > points("owl")), "{}", payout());
     assert!(murmur(home, &["ledger", "verify", "--dir", "c"]).status.success());
 }
 
