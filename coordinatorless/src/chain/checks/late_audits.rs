@@ -14,6 +14,7 @@
 //! **Limits.** A cheat can refuse to open its false rounds. It is then paid if enough auditors have drawn none of them.
 //! Late audits do not cover sums by slice. `receipts.rs` pays for them.
 
+mod gaps;
 pub(crate) mod hold;
 mod unverified;
 mod wait;
@@ -22,8 +23,8 @@ use std::ops::RangeInclusive;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+pub(crate) use self::gaps::{Gap, Gaps, witnessed_snapshot};
 use self::unverified::Unverified;
-use self::wait::Wait;
 use super::receipts::{Bounties, Receipt, reached_by_a_third};
 use crate::chain::money::ledger::{Account, Grant, REQUIRED_PROOFS};
 use crate::chain::state::ChainState;
@@ -38,53 +39,8 @@ use crate::wire::Scheme;
 pub(crate) const LATE_DRAW: u8 = 2;
 /// Work can be audited for the planned rounds of two allowed absences, within these bounds. Idle rounds and those in gaps do not count.
 const KEPT_ROUNDS: RangeInclusive<u64> = 1024..=65_536;
-
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Gap {
-    pub first: Round,
-    pub last: Round,
-    /// The gap's time on a clock that counts only the rounds that age work.
-    pub time: u64,
-}
-
-impl Gap {
-    /// The round of the snapshot from which peers compute the models of this gap.
-    pub fn base(&self, spacing: u64) -> Round {
-        witnessed_snapshot(self.first, spacing)
-    }
-}
-
-/// Returns the round of the last snapshot that a record before round `first` certifies. A record names the model before its round.
-pub(crate) fn witnessed_snapshot(first: Round, spacing: u64) -> Round {
-    Round(first.0.saturating_sub(2) / spacing * spacing)
-}
-
-/// Oldest first.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Gaps(Vec<Gap>);
-
-impl Gaps {
-    pub fn iter(&self) -> impl Iterator<Item = &Gap> {
-        self.0.iter()
-    }
-
-    pub fn around(&self, round: Round) -> Option<&Gap> {
-        let at = self.0.partition_point(|gap| gap.last < round);
-        self.0.get(at).filter(|gap| gap.first <= round)
-    }
-
-    pub fn contains(&self, round: Round) -> bool {
-        self.around(round).is_some()
-    }
-
-    /// Returns the parts of the gaps from round `first` to round `last`.
-    pub fn within(&self, first: Round, last: Round) -> impl Iterator<Item = RangeInclusive<u64>> {
-        let parts = self
-            .iter()
-            .map(move |gap| gap.first.max(first).0..=gap.last.min(last).0);
-        parts.filter(|rounds| !rounds.is_empty())
-    }
-}
+/// The most rounds for which one elector's audits delay the run's end.
+const MAX_DELAY: u64 = 128;
 
 /// A member's work that awaits late audits: all that it has done in gaps from round `first` to round `last`.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
@@ -143,6 +99,37 @@ impl Span {
         self.last = round;
         self.unverified.add_round(gaps, round, tokens);
         self.bounties.add_work(tokens, audit_permille);
+    }
+}
+
+/// The wait for late audits at the run's end.
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+struct Wait {
+    /// The round in which points would have vested.
+    since: Round,
+    /// The round by which more than 2/3 of the electorate had attended that round.
+    quorum_in: Option<Round>,
+    /// The electors' weights in that round.
+    electors: Vec<(PeerId, u64)>,
+    /// Whether the awaited authors have attended since then.
+    is_attended: bool,
+    /// The last round in which the wait has begun, got its quorum, or was prolonged by an attestation.
+    renewed: Round,
+    /// The number of rounds by which each elector has prolonged the wait.
+    delays: Vec<(PeerId, u64)>,
+}
+
+impl Wait {
+    /// Renews the wait for an elector's attestation. The rounds since the last renewal count against the elector's allowance.
+    fn prolong(&mut self, auditor: PeerId, now: Round) {
+        let known = self.delays.extract_if(.., |(id, _)| *id == auditor).next();
+        let mut delay = known.map_or(0, |(_, delay)| delay);
+        if delay < MAX_DELAY {
+            // Without a quorum, the run would have waited anyway.
+            delay += if self.is_attended { now.0 - self.renewed.0 } else { 1 };
+            self.renewed = now;
+        }
+        self.delays.push((auditor, delay));
     }
 }
 

@@ -2,7 +2,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::Gaps;
+use super::gaps::Gaps;
 use crate::types::Round;
 
 /// The most stretches in a list. Beyond that, the oldest ones are merged.
@@ -99,7 +99,7 @@ impl Unverified {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Gap;
+    use super::super::gaps::Gap;
     use super::*;
 
     #[test]

@@ -3,49 +3,14 @@
 //! Points vest when all spans are cleared, or when a quorum and the authors of large spans have attended, and no audit has gone on
 //! for the usual wait.
 
-use rkyv::{Archive, Deserialize, Serialize};
-
-use super::{Span, Unwitnessed, first_waiting};
+use super::{Span, Unwitnessed, Wait, first_waiting};
 use crate::chain::state::ChainState;
 use crate::config::RunConfig;
 use crate::types::*;
 use crate::voters::Voters;
 
-/// The most rounds for which one elector's audits delay the run's end.
-const MAX_DELAY: u64 = 128;
 /// The run's end waits for an absent author who would lose one in this many parts of all points.
 const AWAITED_PARTS: u128 = 100;
-
-/// The wait for late audits at the run's end.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Wait {
-    /// The round in which points would have vested.
-    since: Round,
-    /// The round by which more than 2/3 of the electorate had attended that round.
-    pub quorum_in: Option<Round>,
-    /// The electors' weights in that round.
-    electors: Vec<(PeerId, u64)>,
-    /// Whether the awaited authors have attended since then.
-    is_attended: bool,
-    /// The last round in which the wait has begun, got its quorum, or was prolonged by an attestation.
-    renewed: Round,
-    /// The number of rounds by which each elector has prolonged the wait.
-    delays: Vec<(PeerId, u64)>,
-}
-
-impl Wait {
-    /// Renews the wait for an elector's attestation. The rounds since the last renewal count against the elector's allowance.
-    pub fn prolong(&mut self, auditor: PeerId, now: Round) {
-        let known = self.delays.extract_if(.., |(id, _)| *id == auditor).next();
-        let mut delay = known.map_or(0, |(_, delay)| delay);
-        if delay < MAX_DELAY {
-            // Without a quorum, the run would have waited anyway.
-            delay += if self.is_attended { now.0 - self.renewed.0 } else { 1 };
-            self.renewed = now;
-        }
-        self.delays.push((auditor, delay));
-    }
-}
 
 impl ChainState {
     /// The weights by which spans are cleared. Once a quorum has come for the end, they stay: its members may then leave, and their
