@@ -4,7 +4,7 @@
 //! records follow at once: the first has the requests and opens a hand-over, the second has its signatures. Neither waits
 //! for training, because a round may take ten minutes and a service manager gives a minute. So a hand-over costs the
 //! unfinished work of one round. Without it, the others would have to regroup, or statements would stop. In a run with an
-//! electorate, finished updates get a few seconds to arrive.
+//! electorate, updates that are finished, or nearly so, get a few seconds to arrive.
 //!
 //! Members with at most a fifth of the weight may not take over the statements. They still get the votes, with one record,
 //! because their work would otherwise be discarded when the leavers return.
@@ -20,7 +20,7 @@ use crate::types::*;
 
 /// In a hurried round, voters wait for the first proposer this much longer than for later ones. It may have left.
 const PROPOSER_GRACE: Micros = 2 * SECOND;
-/// A hurried round goes on for this long if finished updates are being exchanged.
+/// A hurried round goes on for this long if its updates are being exchanged, or are about to be.
 const EXCHANGE_GRACE: Micros = 6 * SECOND;
 /// A leaver stops waiting if the living voters have had no quorum for this long.
 const QUORUM_GRACE: Micros = 5 * SECOND;
@@ -116,8 +116,12 @@ impl Leaving {
 
     fn cutoff(&self, ctx: &Context, contributions: &Contributions) -> Option<Micros> {
         let since = self.hurried_since?;
-        let is_exchanging = ctx.chain.has_electorate() && contributions.commits().any(|one| one.commit.tokens > 0);
-        Some(if is_exchanging { since + EXCHANGE_GRACE } else { since })
+        let training = micros(ctx.settings.timing.train_secs);
+        let left = (ctx.round_began + training).saturating_sub(since);
+        let is_nearly_trained = !ctx.is_idle() && 2 * left <= training.min(EXCHANGE_GRACE);
+        let is_exchanging = contributions.commits().any(|one| one.commit.tokens > 0);
+        let has_grace = ctx.chain.has_electorate() && (is_exchanging || is_nearly_trained);
+        Some(if has_grace { since + EXCHANGE_GRACE } else { since })
     }
 
     /// Whether the first proposer of a hurried round has had enough time.

@@ -272,8 +272,17 @@ impl Peers {
             speeds,
             ..self.next_heartbeat(ctx)
         };
-        match ctx.topology.index_of(&ctx.me()) {
-            Some(own) if ctx.is_server => heartbeat.mark_as_server(own, members),
+        let own = ctx.topology.index_of(&ctx.me());
+        let mut only_serves = ctx.is_server;
+        if ctx.chain.has_electorate() {
+            // A leaver delivers nothing further, so no proposer or summer should wait for it. That may be this peer itself.
+            only_serves |= ctx.leaving && !was_away && own.is_some_and(|own| !held.contains(&own));
+            if only_serves {
+                self.servers.insert(ctx.me());
+            }
+        }
+        match own {
+            Some(own) if only_serves => heartbeat.mark_as_server(own, members),
             Some(own) if was_away => heartbeat.mark_as_returning(own, members),
             _ => {}
         }

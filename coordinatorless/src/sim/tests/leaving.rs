@@ -234,3 +234,22 @@ fn a_hand_over_waits_a_moment_for_finished_updates() {
         }
     }
 }
+
+#[test]
+fn a_hand_over_waits_a_moment_for_training_that_is_nearly_done() {
+    for leaver in 0..2 {
+        for (left_secs, counted) in [(2, 1), (20, 0)] {
+            let (scenario, config) = weighted(0, &[1; 2]);
+            let mut bench = with_long_rounds(scenario, config);
+            bench.until(ROUND_SECS - 5 - left_secs, |_| false);
+            bench.event(leaver, Event::Leave);
+            // The round does not wait out the whole grace for the leaver's own update.
+            assert!(
+                bench.until(5, |bench| bench.round(1 - leaver) > Round(0)),
+                "{leaver}, {left_secs}"
+            );
+            let record = &bench.peers[1 - leaver].records[0].record;
+            assert_eq!(record.contributions.len(), counted, "{leaver}, {left_secs}");
+        }
+    }
+}
