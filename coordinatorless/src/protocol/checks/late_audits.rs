@@ -194,8 +194,16 @@ impl LateAudits {
         let now = ctx.chain.agreed.round;
         let grows = self.unwitnessed.gaps.contains(now) && !ctx.is_idle();
         let is_old = now.0.saturating_sub(from.0) >= ctx.config.rewards.vesting_rounds / 2;
-        let has_missed = ctx.chain.member(&ctx.me()).is_some_and(|me| me.joined > from);
-        ctx.is_member(&ctx.me()) && (!grows || is_old || has_missed)
+        ctx.is_member(&ctx.me()) && (!grows || is_old || has_missed(ctx, &ctx.me(), from))
+    }
+
+    /// Whether an elector has returned that has not audited this peer's work yet. It may soon ask for a receipt.
+    pub fn expects_auditor(&self, ctx: &Context) -> bool {
+        let Some(span) = self.unwitnessed.span(&ctx.me()) else {
+            return false;
+        };
+        let mut electors = ctx.chain.active().filter(|id| ctx.chain.is_elector(id));
+        electors.any(|id| span.unchecked_from(&id).is_some_and(|from| has_missed(ctx, &id, from)))
     }
 
     /// Takes the sample that this peer has ordered; `None` if it lacks the records.
@@ -305,6 +313,11 @@ impl LateAudits {
     }
 }
 
+/// Whether a member has joined after `round`.
+fn has_missed(ctx: &Context, id: &PeerId, round: Round) -> bool {
+    ctx.chain.member(id).is_some_and(|member| member.joined > round)
+}
+
 /// Whether heavier electors can be expected to clear a span without this peer.
 fn is_left_to_others(ctx: &Context, peers: &Peers, span: &Span) -> bool {
     let chain = &ctx.chain;
@@ -322,7 +335,8 @@ fn is_left_to_others(ctx: &Context, peers: &Peers, span: &Span) -> bool {
     let mut ahead = 0;
     for (id, weight) in electors.iter() {
         let is_done = span.unchecked_from(&id).is_none();
-        if is_done || (ctx.is_member(&id) && peers.is_here(ctx, &id) && !peers.is_server(&id)) {
+        // Electors that return together have not heard of each other yet. One that is gone is soon evicted.
+        if is_done || (ctx.is_member(&id) && !peers.is_server(&id)) {
             available += weight;
             if is_done || (weight, id) > own_rank {
                 ahead += weight;

@@ -251,3 +251,25 @@ fn a_late_audit_is_paid_only_if_it_was_replayed() {
         0
     );
 }
+
+#[test]
+fn an_author_that_leaves_as_its_auditor_returns_still_gives_the_receipt() {
+    let paid_audits = |author_leaves_at: f64| {
+        let text = format!(
+            r#"
+            rounds = 50
+            vesting_rounds = 1500
+            verification.audit_permille = 1
+            faults = [
+                {{ at_secs = 20.0, peers = [0, 1, 2], kind = "leave" }},
+                {{ at_secs = 60.0, peers = [0], kind = "restart" }},
+                {{ at_secs = {author_leaves_at:.1}, peers = [3], kind = "leave" }},
+            ]"#
+        );
+        let (_, chain) = play_under(PROTOCOL, &text);
+        chain.ledger.get(&Scenario::default().keys(0).id()).unwrap().audits
+    };
+    for secs in [62.0, 63.0, 64.0] {
+        assert_eq!(paid_audits(secs), 1, "{secs}");
+    }
+}
