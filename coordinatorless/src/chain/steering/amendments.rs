@@ -215,6 +215,10 @@ impl ChainState {
         if self.is_acceptance(first, amendment) && !self.holds_end() {
             return Err("it accepts an unverified model, but the run's end does not wait for that".to_owned());
         }
+        // Peers vote for portions by themselves, so one must not stand in for the electors' decision (R51).
+        if sets::is_portion(&amendment.set) && self.holds_end() {
+            return Err("it adds text, but the run's end waits for a decision about the model".to_owned());
+        }
         // Peers follow a pause at once, and each one that passed would let all other amendments lapse.
         if amendment.only_pauses() && self.is_paused() {
             return Err("the run is paused already".to_owned());

@@ -83,6 +83,18 @@ fn the_electors_roll_a_false_finish_back_without_the_cheat_and_finish_it_themsel
 }
 
 #[test]
+fn a_portion_passes_only_after_the_decision_about_a_held_end() {
+    let mut swarm = morning();
+    let portion = |swarm: &Swarm| {
+        let portion = format!("{{ manifest = '{}', sequences = 10 }}", Hash::of(b"more"));
+        swarm.amendment(&[("training.data.portions.main.2", &portion)])
+    };
+    assert!(!swarm.pass(portion(&swarm), &ALL));
+    assert!(swarm.pass(rollback(&swarm, 8, 2048), &FRIENDS));
+    assert!(swarm.pass(portion(&swarm), &ALL));
+}
+
+#[test]
 fn a_rollback_into_the_false_work_leaves_the_end_held() {
     let mut swarm = morning();
     convict(&mut swarm);
