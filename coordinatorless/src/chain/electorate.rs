@@ -38,7 +38,6 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::apply::contribution_of;
 use super::membership::members::{MAX_MEMBERS, MemberStatus};
 use super::membership::weights::MAX_VOTERS;
-use super::money::statements::Signer;
 use super::state::ChainState;
 use crate::config::RunConfig;
 use crate::evm::Address;
@@ -47,6 +46,9 @@ use crate::voters::Voters;
 
 /// The planned seconds of work over which weight fades to 1/e.
 const MEMORY_SECS: u64 = 24 * 3600;
+/// The most electors. A cheat can split its work over keys that just outweigh the lightest ones, so a run with [`MAX_VOTERS`] members
+/// needs half as many spare places. With more, the voters could hold too little of the electorate to convict anybody.
+const MAX_ELECTORS: usize = MAX_VOTERS * 3 / 2;
 /// The most tokens that give weight. [`Voters`] takes no more.
 const MAX_WORK: u64 = 1 << 48;
 
@@ -188,7 +190,7 @@ impl Electorate {
     fn trim(&mut self) {
         self.workers.sort_by_key(|one| Reverse((one.weight, one.work)));
         self.workers.truncate(MAX_MEMBERS);
-        for worker in self.workers.iter_mut().skip(MAX_VOTERS) {
+        for worker in self.workers.iter_mut().skip(MAX_ELECTORS) {
             worker.weight = 0;
         }
         self.workers.sort_by_key(|worker| worker.id);
@@ -235,16 +237,6 @@ impl ChainState {
         let electorate = self.ledger.shared_electorate();
         let last = electorate.last_of_quorum();
         last.map_or(self.agreed.round, |elector| elector.attended)
-    }
-
-    /// The electors as contracts know them.
-    pub(super) fn electors_as_signers(&self) -> Vec<Signer> {
-        let as_signer = |one: &Worker| Signer {
-            member: one.id,
-            address: one.signer,
-            weight: one.weight,
-        };
-        self.ledger.shared_electorate().electors().map(as_signer).collect()
     }
 
     /// Sets the first electorate, if the next round's rules have one. Its members are the founders, each with the work of one round,

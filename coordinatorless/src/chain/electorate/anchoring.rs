@@ -4,6 +4,7 @@
 //! a round lasts, so it can keep the votes, and in the end outgrow the electorate. The last member awake gets such a veto for free.
 //!
 //! So while rounds can give weight, the votes move towards the electors' weights, until every veto needs 30% of the weight online.
+//! If more than [`MAX_VOTERS`] electors are online, only the heaviest ones vote, and that share is of their weight.
 //! In a young run, this applies only after an elector's return, so that the first members soon relieve their founder.
 
 use std::cmp::Reverse;

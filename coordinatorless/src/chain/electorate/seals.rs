@@ -1,6 +1,6 @@
 //! The electorate's part in statements (R30, R46).
 //!
-//! Statements name the electors as their next signers. The signers may still be out of date, so a statement ends the run, or does with
+//! Statements name the electors as their next signers, except a few that have long been away. The signers may still be out of date, so a statement ends the run, or does with
 //! fewer signatures, only once it is *sealed*: more than 2/3 of the electorate have signed it, or have attended a round in which they
 //! could.
 //!
@@ -11,7 +11,8 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::Worker;
+use super::{MEMORY_SECS, Worker};
+use crate::chain::money::statements::Signer;
 use crate::chain::state::ChainState;
 use crate::config::RunConfig;
 use crate::evm::Word;
@@ -20,6 +21,8 @@ use crate::wire::Canonical;
 
 /// The number of its last signed statements that a peer remembers. It signs no older one.
 const REMEMBERED_STATEMENTS: usize = 8;
+/// A statement leaves out at most one in this many parts of the electorate. Cheats with a third then stay far from half of the signers.
+const LEFT_OUT_PARTS: u64 = 10;
 
 /// The statements that one peer has backed, on any branch. They must be on its disk before it sends a signature or a commit.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
@@ -68,6 +71,30 @@ impl Locks {
 }
 
 impl ChainState {
+    /// The electors as contracts know them. Those that have been away for a day are left out, up to a tenth of the weight: in a crowd,
+    /// most of them never return, and the next statement would miss its two thirds.
+    pub(in crate::chain) fn electors_as_signers(&self, config: &RunConfig) -> Vec<Signer> {
+        let electorate = self.ledger.shared_electorate();
+        let day = (MEMORY_SECS / config.rewards.nominal_round_secs).max(self.weight_window(config));
+        let mut electors: Vec<&Worker> = electorate.electors().collect();
+        electors.sort_by_key(|one| one.attended);
+        let mut spare = electorate.total() / LEFT_OUT_PARTS;
+        let mut signers = Vec::new();
+        for elector in electors {
+            if elector.attended.0 + day < self.agreed.round.0 && elector.weight <= spare {
+                spare -= elector.weight;
+            } else {
+                signers.push(Signer {
+                    member: elector.id,
+                    address: elector.signer,
+                    weight: elector.weight,
+                });
+            }
+        }
+        signers.sort_by_key(|signer| signer.member);
+        signers
+    }
+
     /// The number and the digest of the open statement, once it can be signed in a run with an electorate.
     fn statement_to_seal(&self) -> Option<(u64, Word)> {
         let electorate = self.ledger.shared_electorate();

@@ -256,7 +256,7 @@ impl ChainState {
             (statements.voters, statements.open) = (Vec::new(), None);
             self.ledger = self.ledger_to_state(config);
         } else if statements.open.is_some() && is_late {
-            (self.agreed.statements.voters, self.agreed.statements.accepted) = (self.signers(), now);
+            (self.agreed.statements.voters, self.agreed.statements.accepted) = (self.signers(config), now);
             self.open_last_statement(config);
         } else if statements.open.is_none() && statements.accepted < now && !is_contested {
             // A statement that opens in the round of an acceptance would look like one of new voters.
@@ -265,7 +265,7 @@ impl ChainState {
     }
 
     fn open_last_statement(&mut self, config: &RunConfig) {
-        let voters: Vec<Signer> = self.signers();
+        let voters: Vec<Signer> = self.signers(config);
         self.agreed.statements.open = Some(OpenStatement {
             statement: self.describe_ledger(config, &voters),
             next_voters: voters,

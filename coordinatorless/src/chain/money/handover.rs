@@ -22,7 +22,7 @@
 
 use super::ledger::Ledger;
 use super::signing::differ;
-use super::statements::{OpenStatement, Signer, Statement, weight_of};
+use super::statements::{OpenStatement, Signer, Statement, has_quorum, weight_of};
 use crate::chain::membership::members::{Member, MemberStatus};
 use crate::chain::state::ChainState;
 use crate::config::RunConfig;
@@ -47,11 +47,6 @@ pub fn stated_ledger(config: &RunConfig, ledger: &Ledger, round: Round) -> Ledge
         }
     }
     ledger
-}
-
-/// Whether the members for which `signs` holds have more than 2/3 of the signers' weight.
-pub(super) fn has_quorum(signers: &[Signer], signs: impl Fn(&PeerId) -> bool) -> bool {
-    3 * weight_of(signers, signs) > 2 * weight_of(signers, |_| true)
 }
 
 impl ChainState {
@@ -158,7 +153,7 @@ impl ChainState {
         if self.is_young_branch(config) {
             return None;
         }
-        let electors = self.signers();
+        let electors = self.signers(config);
         let is_outdated = |signers: &[Signer]| {
             let has_resigned = signers.iter().any(|signer| self.has_resigned(&signer.member));
             (has_resigned || self.is_thinned(signers)) && differ(signers, &electors)

@@ -1,8 +1,9 @@
 //! When a run opens a statement of its ledger, who signs it, and when it is accepted (R30).
 
 use super::ledger::Ledger;
-use super::statements::{OpenStatement, Signer, Statement, signing_address, signing_key};
+use super::statements::{OpenStatement, Signer, Statement, has_quorum, signing_address, signing_key};
 use crate::chain::border::signatures;
+use crate::chain::membership::members::MemberStatus;
 use crate::chain::state::ChainState;
 use crate::config::RunConfig;
 use crate::evm::{Address, EvmSignature, Word};
@@ -35,9 +36,9 @@ pub(super) fn differ(before: &[Signer], after: &[Signer]) -> bool {
 
 impl ChainState {
     /// The signers that a new statement names: the electors, or in a run without any the voters of the next record.
-    pub(in crate::chain) fn signers(&self) -> Vec<Signer> {
+    pub(in crate::chain) fn signers(&self, config: &RunConfig) -> Vec<Signer> {
         if self.has_electorate() {
-            return self.electors_as_signers();
+            return self.electors_as_signers(config);
         }
         self.as_signers(&self.agreed.weights)
     }
@@ -76,9 +77,10 @@ impl ChainState {
         // A lone member can make rounds pass quickly, so these waits end only once the electorate has seen the statement.
         let is_sealed = self.is_sealed_with(|_| false);
         let is_last = self.last_statement(config).is_some();
+        let is_late = silence(self.agreed.statements.accepted) >= patience || self.has_lost_quorum_of_signers();
         let statements = &mut self.agreed.statements;
         if is_sealed || !is_last {
-            statements.accept(now, is_sealed && silence(statements.accepted) >= patience);
+            statements.accept(now, is_sealed && is_late);
         }
         if self.agreed.contested.is_some() {
             return;
@@ -93,10 +95,10 @@ impl ChainState {
         if (!is_due && !is_given_up) || self.awaits_late_audits() {
             return;
         }
-        let mut voters = self.signers();
+        let mut voters = self.signers(config);
         if is_given_up {
             (self.agreed.statements.voters, self.agreed.statements.accepted) = (voters.clone(), now);
-        } else if !differ(&self.agreed.statements.voters, &voters) {
+        } else if !self.must_rename(&voters) {
             voters.clone_from(&self.agreed.statements.voters);
         }
         self.agreed.statements.open = Some(OpenStatement {
@@ -104,6 +106,22 @@ impl ChainState {
             next_voters: voters,
             signed: vec![false; self.agreed.statements.voters.len()],
         });
+    }
+
+    /// Whether a new statement must name these `signers`. Electors that were left out must get their say back when they return.
+    fn must_rename(&self, signers: &[Signer]) -> bool {
+        let named = &self.agreed.statements.voters;
+        differ(named, signers) || (self.has_electorate() && differ(signers, named))
+    }
+
+    /// Whether so many signers have left the electorate without signing that the open statement cannot get two thirds.
+    /// The run then does not wait a week, as contracts do: the signers that this statement names would vanish meanwhile too.
+    fn has_lost_quorum_of_signers(&self) -> bool {
+        let statements = &self.agreed.statements;
+        // A signer that has resigned stays in the list of members until it has handed over.
+        let is_listed = |id: &PeerId| self.member(id).is_some_and(|one| one.status != MemberStatus::Banned);
+        let may_sign = |id: &PeerId| statements.has_signed(id) || self.last_attended_by(id).is_some() || is_listed(id);
+        self.has_electorate() && !has_quorum(&statements.voters, may_sign)
     }
 
     /// Makes a statement about this state, which names `voters` for the next one.

@@ -12,7 +12,7 @@
 //! - **Signatures travel in commits**, so every copy of the records contains them, even after the run has ended.
 //! - **Signers that leave hand over first**, in a statement that is signed at once ([`crate::chain::handover`]).
 //! - **A statement is accepted** if voters with more than 2/3 of the weight have signed it. After a week without an
-//!   accepted statement, more than half of the weight is enough.
+//!   accepted statement, or once a third of the weight has left the electorate without signing, more than half is enough.
 //! - **After four weeks without an accepted statement** the present voters sign, instead of those that the last
 //!   accepted statement named. No contract can follow that, and sponsors get their money back.
 //! - **A minority that went on alone** makes no new statements, since its points are contested (R21).
@@ -90,6 +90,11 @@ pub struct Signer {
 pub(in crate::chain) fn weight_of(signers: &[Signer], counts: impl Fn(&PeerId) -> bool) -> u128 {
     let counted = signers.iter().filter(|signer| counts(&signer.member));
     counted.map(|signer| u128::from(signer.weight)).sum()
+}
+
+/// Whether the members for which `signs` holds have more than 2/3 of the signers' weight.
+pub(super) fn has_quorum(signers: &[Signer], signs: impl Fn(&PeerId) -> bool) -> bool {
+    3 * weight_of(signers, signs) > 2 * weight_of(signers, |_| true)
 }
 
 /// The hash by which a statement names the next voters: that of Solidity's `abi.encode(voters)`, which begins with the

@@ -4,8 +4,7 @@
 //! no seat by cutting others off for a few rounds. Absent members are left out only if they would have half. Members with at most a
 //! fifth of the weight get no hand-over.
 
-use super::handover::has_quorum;
-use super::statements::{Signer, weight_of};
+use super::statements::{Signer, has_quorum, weight_of};
 use crate::chain::state::ChainState;
 use crate::config::RunConfig;
 use crate::types::*;
@@ -26,7 +25,7 @@ impl ChainState {
         }
         // Half of the weight can never sign. Liars cannot cause this case: more than a third must have left for it.
         if 2 * weight_of(&heirs, |id| self.is_active(id)) <= weight_of(&heirs, |_| true) {
-            heirs = self.signers();
+            heirs = self.signers(config);
         }
         Some(heirs)
     }

@@ -9,8 +9,7 @@ mod night;
 mod reclaim;
 mod search;
 mod swarm;
-
-use rand::{RngExt, SeedableRng};
+mod volunteers;
 
 use self::swarm::{Exit, Swarm};
 use super::*;
@@ -346,55 +345,6 @@ fn a_branch_does_not_stay_contested_for_newcomers_that_never_had_a_say() {
     swarm.keep(&[0, 3], Exit::Crash);
     swarm.play(8);
     assert!(swarm.chain.agreed.contested.is_none());
-}
-
-/// Plays 30 days of ten-minute rounds. Each of 128 volunteers works for `hours` a day, and vanishes after ten days on average.
-/// Returns the longest waits for a quorum's attendance and for an accepted statement, in hours.
-fn longest_waits_of_volunteers(hours: usize) -> (u64, u64) {
-    const HOUR: usize = 6;
-    const DAY: usize = 24 * HOUR;
-    let mut swarm = Swarm::new(&[1; 700], 128, |config| {
-        config.membership = MembershipConfig::default();
-        config.membership.round_batches = 1024;
-        config.verification.audit_permille = 0;
-        config.data.seq_len = 4096;
-        config.rewards.nominal_round_secs = 600;
-        config.rewards.statement_rounds = HOUR as u64;
-        config.storage.max_contribution_bytes = 1 << 20;
-    });
-    let mut rng = rand_chacha::ChaCha12Rng::seed_from_u64(1);
-    let mut volunteers: Vec<usize> = (0..128).collect();
-    let mut newcomers = 128..;
-    let mut longest = (0, 0);
-    for now in 0..30 * DAY {
-        for volunteer in &mut volunteers {
-            if rng.random_range(0..10 * DAY) == 0 {
-                *volunteer = newcomers.next().unwrap();
-            }
-        }
-        let is_online = |at: &usize| (now + at * 37) % DAY < hours * HOUR;
-        swarm.present = volunteers.iter().copied().filter(is_online).collect();
-        let chain = &swarm.chain;
-        let is_silent = |id: &PeerId| chain.member(id).unwrap().missed_rounds >= 3;
-        let mut changes: Vec<Change> = chain.active().filter(is_silent).take(3).map(Change::Evict).collect();
-        let lapse = chain.lapse_before(Round(now.saturating_sub(3 * DAY) as u64));
-        changes.extend(lapse.map(|round| lapse_entry(chain.agreed.run, round)));
-        swarm.decide(changes).unwrap();
-        let hours_since = |round: Round| (swarm.chain.agreed.round.0 - round.0).div_ceil(HOUR as u64);
-        longest.0 = longest.0.max(hours_since(swarm.chain.attended_round()));
-        longest.1 = longest.1.max(hours_since(swarm.chain.agreed.statements.accepted));
-    }
-    longest
-}
-
-#[test]
-#[ignore = "nightly"]
-fn points_keep_becoming_final_among_volunteers_that_vanish() {
-    for hours in [24, 12, 8] {
-        let (points, statements) = longest_waits_of_volunteers(hours);
-        println!("online for {hours} h a day: points wait at most {points} h, and statements {statements} h");
-        assert!(points <= 72);
-    }
 }
 
 #[test]
