@@ -45,12 +45,14 @@ kill -KILL "${peers[2]}"
 murmur wait --until 'members<=2' --timeout 300
 pass_rounds 116
 
+[[ "$(murmur payout check "$old")" == *"before its refund"* ]] || fail "check does not advise to bring the last statements"
 send payout state "$old"
 send payout claim "$old" --all
 [[ "$(balance "$old")" != "$MONEY" ]] || fail "nobody was paid for the statements of the first signers"
 checked=$(murmur payout check "$old" --json)
 [[ "$(field ledger_matches <<<"$checked") $(field follows_run <<<"$checked")" == "True False" ]] || fail "check says: $checked; $(tail -n 20 "$place/heir.log")"
 echo "the money that the first signers have stated was paid"
+last_stated=$(murmur payout check "$old" | grep -oP -- '--since \K[0-9]+')
 
 offer "$PRICE" "$MONEY" --publish-address --dir "$place/heir"
 new=$(created "$offers" 2)
@@ -59,6 +61,17 @@ send payout state "$new"
 send payout claim "$new"
 [[ "$(balance "$new")" != "$MONEY" ]] || fail "a new sponsor has paid nothing"
 echo "a new sponsor pays for the statements of the new signers"
+
+offer "$PRICE" "$MONEY" --since "$last_stated" --ticket none --dir "$place/heir"
+continued=$(created "$offers" 3)
+checked=$(murmur payout check "$continued" --json)
+[[ "$(field ledger_matches <<<"$checked") $(field follows_run <<<"$checked")" == "True True" ]] || fail "check says: $checked"
+send payout state "$continued"
+send payout claim "$continued" --all
+stated=$(murmur payout --round "$(murmur payout check "$continued" --json | field round)" --json | field points)
+paid=$(python3 -c "print(2 * $MONEY - $(balance "$old") - $(balance "$continued"))")
+((paid == stated * (PRICE / 1000000000000))) || fail "two contracts have paid $paid for $stated points"
+echo "a contract that continues the first one pays each remaining point once"
 
 # One of the two signers leaves with half of the weight. No week passes on the chain, so the contract needs two thirds.
 kill -INT "${peers[3]}"

@@ -8,10 +8,11 @@ use anyhow::{Result, ensure};
 use clap::Args;
 use coordinatorless::chain::statements::final_points;
 use coordinatorless::evm::{Address, keccak, number};
+use coordinatorless::types::Round;
 
 use self::journal::Journal;
 use self::once::{Offer, approval};
-use super::payout::accepted::{Accepted, ledger_at_statement};
+use super::payout::accepted::{AllSeries, Signed, ledger_at_statement};
 use super::payout::contract::cost;
 use super::payout::sending::{Call, Outcome, SendArgs, announce, report, with_advice};
 use crate::ethereum::{Argument, Chain, Node, Token, bytes, call, hex, list};
@@ -175,21 +176,19 @@ fn public_ticket(args: &OfferArgs, dir: &PeerDir) -> Result<String> {
 /// Returns the offer, and what the run's newest statement would have cost at its price; 0 if that is unknown.
 fn describe_offer(args: &OfferArgs, dir: &PeerDir) -> Result<(Offer, u128)> {
     let ticket = public_ticket(args, dir)?;
-    let accepted = Accepted::read(dir)?;
+    let all = AllSeries::read(dir)?;
+    let accepted = &all.present;
     // The new contract starts from a *statement*: the final points of all members after some round, signed by the
     // voters. It pays only for points that became final later.
-    let known = |round: u64| args.since.is_none_or(|since| round <= since);
-    let start = accepted
-        .statements
-        .iter()
-        .rfind(|signed| known(signed.statement.round.0));
+    let is_known = |signed: &&Signed| args.since.is_none_or(|since| signed.statement.round.0 <= since);
+    let present = accepted.statements.iter().rfind(is_known);
+    let start = present
+        .map(|signed| (signed.statement.words(), signed))
+        .or_else(|| all.continuation(Round(args.since?)));
     let (latest, settled) = match (start, args.since) {
-        (Some(signed), _) => {
-            let round = signed.statement.round;
-            (
-                signed.statement.words(),
-                final_points(&ledger_at_statement(dir, round)?.1),
-            )
+        (Some((words, signed)), _) => {
+            let (_, ledger) = ledger_at_statement(dir, signed.statement.round)?;
+            (words, final_points(&ledger))
         }
         (None, Some(0)) => (accepted.first_words(), Vec::new()),
         (None, Some(since)) => {

@@ -12,6 +12,7 @@ use coordinatorless::store::Store;
 use coordinatorless::types::{Record, Round};
 
 use crate::commands::ledger::{first_state, genesis, open_records, replay, state_after, too_early};
+use crate::ethereum::number_of;
 use crate::output::{quoted, usage};
 use crate::peer_dir::PeerDir;
 
@@ -42,6 +43,8 @@ impl Signed {
 /// contract stays in the series in which it was created, and pays for that one's statements for ever.
 pub struct AllSeries {
     earlier: Vec<Accepted>,
+    /// The round in which the present series has begun.
+    present_since: Round,
     /// The series that still gets new statements.
     pub present: Accepted,
 }
@@ -80,6 +83,7 @@ impl AllSeries {
         let (first, unnoted) = (first_state(dir, &agreed, store)?, store.unnoted()?);
         let mut all = Self {
             earlier: Vec::new(),
+            present_since: Round(0),
             present: Accepted::begin(&genesis(dir, &agreed, store)?),
         };
         let mut open = None;
@@ -116,6 +120,7 @@ impl AllSeries {
         if let Some((voters, leaves)) = note.series {
             let next = Accepted::named(note.round, voters, &leaves.to_ledger());
             self.earlier.push(std::mem::replace(&mut self.present, next));
+            self.present_since = note.round;
         }
         if let Some((statement, voters, _)) = note.opened {
             *open = Some(Signed {
@@ -139,8 +144,38 @@ impl AllSeries {
     pub fn series_of(&self, last: &[Word; 5]) -> Option<&Accepted> {
         self.each().rfind(|series| {
             let mut stated = series.statements.iter().map(|signed| signed.statement.words());
-            [series.first_words(), series.start_words()].contains(last) || stated.any(|words| words == *last)
+            [series.first_words(), series.start_words()].contains(last)
+                || stated.any(|words| words == *last)
+                || self.before(series).any(|signed| series.words_after(signed) == *last)
         })
+    }
+
+    /// Returns the statements of all series before this one, oldest first.
+    fn before(&self, series: &Accepted) -> impl Iterator<Item = &Signed> {
+        let earlier = self.each().take_while(move |other| !std::ptr::eq(*other, series));
+        earlier.flat_map(|other| &other.statements)
+    }
+
+    /// Returns the first state of a contract that pays for the points after a `round` of an earlier series, and the last statement
+    /// up to that round. The present signers sign its next statement.
+    pub(crate) fn continuation(&self, round: Round) -> Option<([Word; 5], &Signed)> {
+        let earlier = self
+            .before(&self.present)
+            .filter(|signed| signed.statement.round <= round);
+        let last = earlier.last().filter(|_| round < self.present_since)?;
+        Some((self.present.words_after(last), last))
+    }
+
+    /// Returns the round of the newest statement that a contract with this last statement has, or can still take; 0 if there is none.
+    pub(crate) fn reach_of(&self, last: &[Word; 5], is_covered: impl Fn(&Signed) -> bool) -> u128 {
+        let mut reached = *last;
+        for signed in self.statements() {
+            let words = signed.statement.words();
+            if words[0] > reached[0] && voters_hash(&signed.voters) == reached[4] && is_covered(signed) {
+                reached = words;
+            }
+        }
+        number_of(&reached[0]).unwrap_or(u128::MAX)
     }
 
     /// Whether a contract with this last statement is true, and can follow the statements that the members sign now.
@@ -186,6 +221,13 @@ impl Accepted {
     pub fn start_words(&self) -> [Word; 5] {
         let mut words = self.first_words();
         words[2] = number(self.first_points.iter().map(|one| one.points).sum());
+        words
+    }
+
+    /// Returns the state of a contract of this series that pays for the points after a statement of an earlier series.
+    fn words_after(&self, earlier: &Signed) -> [Word; 5] {
+        let mut words = earlier.statement.words();
+        words[4] = voters_hash(&self.first_voters);
         words
     }
 

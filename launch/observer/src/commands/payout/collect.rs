@@ -526,6 +526,16 @@ fn check(args: &ContractArgs) -> Result<()> {
     }
     if is_true && !is_followed {
         println!("signers  gone: the contract pays what they have signed, but can learn of no later points");
+        let reach = all.reach_of(&contract.last, |signed| {
+            funds.cost(signed.statement.points) <= funds.covered
+        });
+        if reach > round {
+            println!(
+                "         it can still take the statement of round {reach}; run `murmur payout state` before its refund"
+            );
+        } else if round > 0 && funds.part.is_none() {
+            println!("         after its refund, the sponsor can pay for those with `murmur offer --since {round}`");
+        }
     }
     match settled > earned {
         true => println!("paid     NOT TRUE: it says that you were paid for {settled} points, but you had {earned}"),
