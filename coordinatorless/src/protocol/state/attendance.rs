@@ -211,13 +211,15 @@ impl State {
     }
 
     /// Whether this peer has waited long enough for the electors that must seal the end. A peer that was started after the
-    /// training has come to meet them, so it waits anew.
+    /// training has come to meet them, so it waits anew. It also stays for the record that passes their decision about a held end.
     pub(in crate::protocol) fn has_waited_for_electors(&self, now: Micros) -> bool {
         let ctx = &self.ctx;
         let Some((overdue, attends)) = self.attendance.overdue_since.zip(self.attendance.attends_since) else {
             return false;
         };
         let wait = micros(ctx.chain.waiting_rounds(&ctx.config) as f64 * ctx.settings.timing.collect_secs);
-        now >= overdue + FAREWELL && (self.attendance.has_trained || now >= attends + wait)
+        now >= overdue + FAREWELL
+            && (self.attendance.has_trained || now >= attends + wait)
+            && !self.amendments.expects_enactment(ctx)
     }
 }

@@ -99,6 +99,11 @@ impl Amendments {
         !self.open.is_empty() && ctx.chain.holds_end() && self.enactment(ctx).is_some()
     }
 
+    /// Whether one of the next records should pass the decision about a held end.
+    pub fn expects_enactment(&self, ctx: &Context) -> bool {
+        self.passable_rounds <= OMISSIONS && self.has_decision(ctx)
+    }
+
     /// Takes a ballot on an open amendment. Drops others without a report: their sender may be a record ahead or behind.
     pub fn on_ballot(&mut self, ctx: &Context, message: &Signed, ballot: Ballot, is_own: bool, out: &mut Outbox) {
         if let Some(open) = self.open.get_mut(&ballot.amendment)

@@ -304,7 +304,13 @@ fn electors_whose_decision_is_left_out_refuse_the_release_of_the_end_and_reclaim
             world.give(peer, Input::Submitted(&proposal));
             world.give(peer, Input::Submitted(&ballot));
         }
-        world.pass(ABSENCE_SECS + 200);
+        // A peer stays for the record that should pass the decision, but not for ever.
+        let may_stop = |world: &World| world.peers[0].state.as_ref().unwrap().is_stranded(world.local(0));
+        world.pass(3);
+        assert_eq!(may_stop(&world), !has_voted);
+        world.pass(200);
+        assert!(may_stop(&world));
+        world.pass(ABSENCE_SECS - 3);
         assert!(!world.tip(CENSOR).holds_end());
         assert!(FRIENDS.iter().all(|peer| world.tip(*peer).holds_end() == has_voted));
         if has_voted {
