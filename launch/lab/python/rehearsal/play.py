@@ -76,6 +76,7 @@ class Play:
         self.note(f"{founder.name} founds a run of {story.tokens // STEP_TOKENS} steps")
         drawn = [f"--set={setting}" for setting in story.drawn]
         self.start_first(founder, words + [f"--set={setting}" for setting in story.settings], drawn)
+        self.until(f"{founder.name} has a status, and so a ticket", lambda: founder.status.get("health"))
         if any(member.has_pass for member in story.members):
             self.invitation = self.fresh_ticket(True)
 
