@@ -67,7 +67,8 @@ continued=$(created "$offers" 3)
 checked=$(murmur payout check "$continued" --json)
 [[ "$(field ledger_matches <<<"$checked") $(field follows_run <<<"$checked")" == "True True" ]] || fail "check says: $checked"
 send payout state "$continued"
-send payout claim "$continued" --all
+# The provider undoes every fifth transaction with those after it, so five at once may never get through.
+for member in $(murmur payout --csv | tail -n +2 | cut -d, -f1); do send payout claim "$continued" --member "$member"; done
 stated=$(murmur payout --round "$(murmur payout check "$continued" --json | field round)" --json | field points)
 paid=$(python3 -c "print(2 * $MONEY - $(balance "$old") - $(balance "$continued"))")
 ((paid == stated * (PRICE / 1000000000000))) || fail "two contracts have paid $paid for $stated points"
