@@ -215,10 +215,6 @@ impl ChainState {
         if self.is_acceptance(first, amendment) && !self.holds_end() {
             return Err("it accepts an unverified model, but the run's end does not wait for that".to_owned());
         }
-        // Peers vote for portions by themselves, so one must not stand in for the electors' decision (R51).
-        if sets::is_portion(&amendment.set) && self.holds_end() {
-            return Err("it adds text, but the run's end waits for a decision about the model".to_owned());
-        }
         // Peers follow a pause at once, and each one that passed would let all other amendments lapse.
         if amendment.only_pauses() && self.is_paused() {
             return Err("the run is paused already".to_owned());
@@ -237,6 +233,14 @@ impl ChainState {
         sets::check(&present.mix, self.agreed.next_batch, &amendment.set)?;
         let amended = self.settings(first).with(amendment.set.iter().chain(&following))?;
         let typed = amended.to_typed();
+        // A cheat can keep the ballots of an old amendment, and pass it to void the electors' decision (R51). Withdrawals are never due.
+        if self.holds_end() && amendment.earliest <= next && !self.decides_on_model(first, amendment, typed.end_tokens)
+        {
+            return Err(format!(
+                "the run's end waits for a decision about the model, so an amendment must restore an earlier one, accept it, or raise end_tokens above {}",
+                self.model_tokens()
+            ));
+        }
         if amendment.sets(keys::PROTOCOL) && present.protocol.checked_add(1) != Some(amended.protocol) {
             return Err(format!(
                 "protocol {} does not follow protocol {}",

@@ -7,7 +7,7 @@
 //! - the electors accept the model, by an amendment that gives `end_tokens` its present value, or
 //! - one allowed absence has passed since a quorum came. A lapse proves that time (R45).
 //!
-//! The electors alone decide the amendments of this time, because the cheat may have all votes.
+//! The electors alone decide the amendments of this time, because the cheat may have all votes. Each of these must decide on the model.
 
 use super::unverified::Unverified;
 use super::{Gap, Unwitnessed};
@@ -127,6 +127,18 @@ impl ChainState {
     #[doc(hidden)]
     pub fn is_acceptance(&self, config: &RunConfig, amendment: &Amendment) -> bool {
         amendment.restore.is_none() && self.acceptance(config).is_some_and(|set| set == amendment.set)
+    }
+
+    /// Whether an amendment, after which the run ends at `end_tokens`, rolls the model back, accepts it, or trains it further.
+    pub(in crate::chain) fn decides_on_model(
+        &self,
+        config: &RunConfig,
+        amendment: &Amendment,
+        end_tokens: Option<u64>,
+    ) -> bool {
+        amendment.restore.is_some()
+            || self.is_acceptance(config, amendment)
+            || end_tokens.is_none_or(|end| end > self.model_tokens())
     }
 
     /// Releases a held end if the lapse of `round` proves that the electors have had their time.

@@ -134,23 +134,48 @@ fn further_keys_that_share_the_false_work_hold_the_end_together() {
 }
 
 #[test]
-fn only_the_acceptance_ends_the_hold_and_it_gets_no_ballots_in_advance() {
-    let swarm = morning();
+fn the_acceptance_ends_the_hold_and_gets_no_ballots_in_advance() {
+    let mut swarm = morning();
     let accept = [("training.end_tokens", "4096")];
-    let barred = format!("[\"{}\"]", swarm.id(CHEAT));
-    for (set, accepts) in [
-        (accept, true),
-        ([("training.steering.barred", &barred)], false),
-        ([("training.end_tokens", "4000")], false),
-    ] {
-        let mut swarm = swarm.clone();
-        assert!(!swarm.pass(swarm.amendment(&set), &[CHEAT]));
-        assert!(swarm.pass(swarm.amendment(&set), &FRIENDS));
-        assert_eq!(ends(swarm), accepts);
-    }
+    assert!(!swarm.pass(swarm.amendment(&accept), &[CHEAT]));
+    assert!(swarm.pass(swarm.amendment(&accept), &FRIENDS));
+    assert!(ends(swarm));
     let evening = friends(&SETTINGS);
     let early = evening.amendment(&accept);
     assert!(evening.chain.check_amendment(&evening.config, &early).is_err());
+}
+
+#[test]
+fn no_other_amendment_voids_the_ballots_about_a_held_end() {
+    let swarm = morning();
+    let barred = format!("[\"{}\"]", swarm.id(CHEAT));
+    for setting in [
+        ("training.steering.barred", barred.as_str()),
+        ("training.end_tokens", "4000"),
+        ("timing.omission_secs", "7.0"),
+        PAUSE,
+    ] {
+        let mut swarm = swarm.clone();
+        let mut amendment = swarm.amendment(&[setting]);
+        assert!(!swarm.pass(amendment.clone(), &ALL), "{setting:?}");
+        // A withdrawal is open, but not due.
+        amendment.earliest = amendment.earliest.next();
+        assert!(swarm.chain.check_amendment(&swarm.config, &amendment).is_ok());
+        swarm.play(1);
+        assert!(!swarm.pass(amendment.clone(), &ALL), "{setting:?}");
+        amendment.restore = rollback(&swarm, 8, 2048).restore;
+        assert!(swarm.pass(amendment, &ALL), "{setting:?}");
+    }
+}
+
+#[test]
+fn a_little_more_training_holds_the_end_anew() {
+    let mut swarm = morning();
+    let first_hold = swarm.chain.held_since().unwrap();
+    assert!(swarm.pass(swarm.amendment(&[("training.end_tokens", "4097")]), &FRIENDS));
+    assert_eq!(swarm.chain.held_since(), None);
+    swarm.play(60);
+    assert!(swarm.chain.held_since() > Some(first_hold));
 }
 
 #[test]
