@@ -95,6 +95,8 @@ pub(crate) struct Electorate {
     closed_statements: u64,
     /// The first round whose commits could sign the open statement.
     signable_from: Option<Round>,
+    /// The round from which a contract takes the last statement that had at most two thirds of the signatures.
+    payable_from: Round,
     /// The first round after the last regroup.
     regrouped_in: Option<Round>,
     suspects: Vec<Suspect>,

@@ -95,6 +95,21 @@ impl ChainState {
         signers
     }
 
+    /// The rounds for which contracts will still refuse a statement that the run has accepted.
+    pub(in crate::chain) fn contract_backlog(&self) -> u64 {
+        let payable_from = self.ledger.shared_electorate().payable_from;
+        payable_from.0.saturating_sub(self.agreed.round.0)
+    }
+
+    /// Notes a statement with at most two thirds of the signatures. Contracts take it `patience` rounds after the one before it,
+    /// which the run has accepted in round `previous`.
+    pub(in crate::chain) fn note_weak_statement(&mut self, previous: Round, patience: u64) {
+        if let Some(mut electorate) = self.ledger.electorate() {
+            electorate.payable_from = Round(electorate.payable_from.max(previous).0.saturating_add(patience));
+            self.ledger.set_electorate(&electorate);
+        }
+    }
+
     /// The number and the digest of the open statement, once it can be signed in a run with an electorate.
     fn statement_to_seal(&self) -> Option<(u64, Word)> {
         let electorate = self.ledger.shared_electorate();

@@ -76,15 +76,16 @@ impl ChainState {
         let silence = |accepted: Round| now.0.saturating_sub(accepted.0);
         // A lone member can make rounds pass quickly, so these waits end only once the electorate has seen the statement.
         let is_sealed = self.is_sealed_with(|_| false);
-        let is_last = self.last_statement(config).is_some();
-        let is_late = silence(self.agreed.statements.accepted) >= patience || self.has_lost_quorum_of_signers();
-        let statements = &mut self.agreed.statements;
-        if is_sealed || !is_last {
-            statements.accept(now, is_sealed && is_late);
+        if is_sealed || self.last_statement(config).is_none() {
+            self.agreed.statements.accept(now, false);
+        }
+        if is_sealed {
+            self.accept_weak_statement(patience);
         }
         if self.agreed.contested.is_some() {
             return;
         }
+        let statements = &self.agreed.statements;
         let is_given_up = is_sealed && silence(statements.accepted) >= patience.saturating_mul(4);
         let is_due = statements.open.is_none() && silence(statements.accepted) >= rewards.statement_rounds;
         if !is_given_up && let Some(open) = self.due_hand_over(config) {
@@ -106,6 +107,21 @@ impl ChainState {
             next_voters: voters,
             signed: vec![false; self.agreed.statements.voters.len()],
         });
+    }
+
+    /// Accepts the open statement with more than half of the signatures, if it has waited for `patience` rounds or cannot get more.
+    fn accept_weak_statement(&mut self, patience: u64) {
+        let now = self.agreed.round;
+        let previous = self.agreed.statements.accepted;
+        // Each such statement costs a contract a week, so frequent lapses would put it ever further behind.
+        let may_hurry = || self.has_lost_quorum_of_signers() && self.contract_backlog() <= patience / 2;
+        if self.agreed.statements.open.is_none() || (now.0.saturating_sub(previous.0) < patience && !may_hurry()) {
+            return;
+        }
+        self.agreed.statements.accept(now, true);
+        if self.agreed.statements.open.is_none() {
+            self.note_weak_statement(previous, patience);
+        }
     }
 
     /// Whether a new statement must name these `signers`. Electors that were left out must get their say back when they return.

@@ -138,3 +138,29 @@ fn a_statement_leaves_out_at_most_a_tenth_of_the_electors_and_only_after_a_day()
     swarm.play(10);
     assert_eq!(swarm.chain.agreed.statements.voters.len(), 5);
 }
+
+#[test]
+fn a_friend_that_lapses_again_and_again_puts_a_contract_at_most_eleven_days_behind() {
+    let mut swarm = Swarm::new(&[4, 3, 3], 3, |config| config.rewards.nominal_round_secs = 600);
+    let mut brought_at = 0;
+    let mut weak_statements = 0;
+    for now in 0..40 * DAY {
+        let mut changes = Vec::new();
+        match now % (4 * DAY) {
+            0 => swarm.present = vec![0, 1, 2],
+            at if at == 7 * DAY / 2 => swarm.keep(&[1, 2], Exit::SignOff),
+            at if at == 4 * DAY - HOUR => changes.push(lapse_entry(swarm.chain.agreed.run, swarm.chain.agreed.round)),
+            _ => {}
+        }
+        let before = swarm.chain.clone();
+        swarm.decide(changes).unwrap();
+        let note = Note::of(&swarm.config, swarm.last_record.as_ref().unwrap(), &swarm.chain);
+        if let Some(note) = note.filter(|note| note.accepts) {
+            let is_weak = !is_strong(&before, &note);
+            weak_statements += usize::from(is_weak);
+            brought_at = now.max(brought_at + usize::from(is_weak) * 7 * DAY);
+            assert!(brought_at - now <= 11 * DAY, "day {}", now / DAY);
+        }
+    }
+    assert!(weak_statements >= 3, "{weak_statements}");
+}
