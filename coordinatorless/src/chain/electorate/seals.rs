@@ -7,7 +7,10 @@
 //! A member can work on two branches, one after the other. Its [`Locks`] keep it from backing two statements with one number, or
 //! two ends. A lone cheat could use that to stop all payouts: it shows each signer another history, and so locks each one to another
 //! statement. So a signer gives up a statement that it has not seen accepted, once a quorum has made another history final.
-//! The lock on an end is permanent.
+//!
+//! The lock on an end cannot be released like that. One visit seals, so the cheat may hold a sealed end that no honest peer has seen.
+//! A peer gives it up only after one allowed absence, in which any honest peer with that end could show it, and after a reclaim,
+//! which the users of a majority must order.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -31,11 +34,39 @@ pub(crate) struct Locks {
     statements: Vec<(u64, Word)>,
     /// The number of statements that this peer has seen accepted or given up, on any branch.
     closed_statements: u64,
-    /// The hash of the points with which this peer has agreed to end the run.
-    end: Option<Hash>,
+    end: Option<EndLock>,
+}
+
+/// A peer's consent to end the run.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
+struct EndLock {
+    /// The hash of the last points.
+    points: Hash,
+    /// The number of the run's reclaims when the peer last backed these points.
+    reclaims: u32,
+    /// The time of day since which the peer's chain has had other last points.
+    conflicts_since: Option<Micros>,
 }
 
 impl Locks {
+    /// Gives up an end that has been in conflict with the chain for the allowed `absence`, if the run has been reclaimed meanwhile.
+    pub fn reconsider_end(&mut self, chain: &ChainState, config: &RunConfig, now: Micros, absence: Micros) {
+        let Some((lock, points)) = self.end.as_mut().zip(chain.end_to_seal(config)) else {
+            return;
+        };
+        if lock.points == points {
+            lock.reclaims = lock.reclaims.max(chain.reclaims());
+            lock.conflicts_since = None;
+            return;
+        }
+        let since = *lock.conflicts_since.get_or_insert(now);
+        if chain.reclaims() > lock.reclaims && now.saturating_sub(since) >= absence {
+            self.end = None;
+            // Commits without signatures would replace the signers, which no contract can follow.
+            self.statements.retain(|(number, _)| *number < self.closed_statements);
+        }
+    }
+
     /// Commits the peer `me` to the open statement, if that can be signed and contradicts no earlier one.
     pub fn follow(&mut self, chain: &ChainState, config: &RunConfig, me: &PeerId) {
         let closed_here = chain.ledger.shared_electorate().closed_statements;
@@ -44,7 +75,12 @@ impl Locks {
             return;
         };
         if chain.is_active(me) || chain.agreed.statements.is_signer(me) {
-            self.end = self.end.or(chain.end_to_seal(config));
+            let lock = chain.end_to_seal(config).map(|points| EndLock {
+                points,
+                reclaims: chain.reclaims(),
+                conflicts_since: None,
+            });
+            self.end = self.end.or(lock);
         }
         let is_asked = chain.agreed.statements.voters.iter().any(|signer| signer.member == *me);
         if is_asked && number == self.closed_statements && chain.is_statement_ratified(config) {
@@ -66,7 +102,8 @@ impl Locks {
 
     /// Whether this peer may attend the next round.
     pub fn allow_commit(&self, chain: &ChainState, config: &RunConfig) -> bool {
-        chain.end_to_seal(config).is_none_or(|end| self.end == Some(end))
+        let backed = self.end.map(|lock| lock.points);
+        chain.end_to_seal(config).is_none_or(|points| backed == Some(points))
     }
 }
 

@@ -71,18 +71,25 @@ impl State {
             .attendance
             .computed
             .is_some_and(|(record, _)| record == ctx.chain.agreed.record);
-        // A lock is permanent, so it waits for the model: a reclaim discards records whose updates are withheld.
+        // A lock is hard to release, so it waits for the model: a reclaim discards records whose updates are withheld.
         if ctx.chain.has_electorate() && !has_model {
             return;
         }
         let mut logbook = ctx.logbook.clone();
-        logbook.locks.follow(&ctx.chain, &ctx.config, &ctx.me());
+        let locks = &mut logbook.locks;
+        locks.reconsider_end(&ctx.chain, &ctx.config, ctx.time_of_day(), ctx.allowed_absence());
+        locks.follow(&ctx.chain, &ctx.config, &ctx.me());
+        let backs_other_end = !locks.allow_commit(&ctx.chain, &ctx.config);
         let withholds = ctx.chain.agreed.statements.is_signer(&ctx.me())
-            && (ctx.chain.would_dispossess(&ctx.config, &ctx.me())
-                || !logbook.locks.allow_commit(&ctx.chain, &ctx.config));
-        if withholds && !self.attendance.withholds_signature {
+            && (backs_other_end || ctx.chain.would_dispossess(&ctx.config, &ctx.me()));
+        let is_news = withholds && !self.attendance.withholds_signature;
+        if is_news && backs_other_end {
             tracing::warn!(
-                "this peer does not sign the open statement, which would hand the contracts to a small group or end the run a second time. Payouts through contracts may wait; compare `murmur payout` with the other members"
+                "this peer has backed other last points than the run has now, so it does not help to end the run a second time. Ask the other members and the sponsors whether they have seen an end. If nobody has, see `murmur reclaim --help`: after a reclaim, and one allowed absence from now, this peer backs the new points"
+            );
+        } else if is_news {
+            tracing::warn!(
+                "this peer does not sign the open statement, which would hand the contracts to a small group. Payouts through contracts may wait; compare `murmur payout` with the other members"
             );
         }
         self.attendance.withholds_signature = withholds;
@@ -220,6 +227,6 @@ impl State {
         let wait = micros(ctx.chain.waiting_rounds(&ctx.config) as f64 * ctx.settings.timing.collect_secs);
         now >= overdue + FAREWELL
             && (self.attendance.has_trained || now >= attends + wait)
-            && !self.amendments.expects_enactment(ctx)
+            && !self.amendments.expects_enactment(ctx, now)
     }
 }

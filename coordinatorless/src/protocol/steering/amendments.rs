@@ -99,9 +99,11 @@ impl Amendments {
         !self.open.is_empty() && ctx.chain.holds_end() && self.enactment(ctx).is_some()
     }
 
-    /// Whether one of the next records should pass the decision about a held end.
-    pub fn expects_enactment(&self, ctx: &Context) -> bool {
-        self.passable_rounds <= OMISSIONS && self.has_decision(ctx)
+    /// Whether one of the next records should pass the decision about a held end. A lone voter can also stop making records.
+    pub fn expects_enactment(&self, ctx: &Context, now: Micros) -> bool {
+        let timing = &ctx.settings.timing;
+        let patience = micros(f64::from(OMISSIONS) * (timing.collect_secs + timing.fetch_secs));
+        self.passable_rounds <= OMISSIONS && now < ctx.round_began + patience && self.has_decision(ctx)
     }
 
     /// Takes a ballot on an open amendment. Drops others without a report: their sender may be a record ahead or behind.

@@ -1,11 +1,14 @@
 //! Tests with a member that stays alone for a night, and then shuts its three friends out (R48).
 
+use std::collections::BTreeSet;
+
 use super::World;
 use crate::chain::amendments::{Amendment, Ballot};
 use crate::chain::border::{Entries, Message};
+use crate::chain::electorate::seals::Locks;
 use crate::chain::{ChainState, subject};
 use crate::config::{PROTOCOL, Rules};
-use crate::protocol::event::{Effect, Event};
+use crate::protocol::event::{Effect, Event, Timer};
 use crate::protocol::step::Input;
 use crate::sim::adversary::{Adversary, LiarContext, LiarKind};
 use crate::sim::conditions::Conditions;
@@ -30,6 +33,8 @@ enum Censor {
     OneFriend(PeerId),
     /// The censor hears neither attestations nor ballots, so its work stays unverified and no amendment passes.
     Decisions,
+    /// The censor sends heartbeats, but makes no records.
+    Records,
 }
 
 impl Censor {
@@ -54,6 +59,7 @@ impl Censor {
 impl Adversary for Censor {
     fn on_event(&mut self, _: &mut LiarContext<'_>, event: Event) -> Vec<Event> {
         match &event {
+            _ if *self == Self::Records && !matches!(event, Event::Timer(Timer::Tick)) => Vec::new(),
             Event::Message { message, .. } if self.refuses_admission(message) => Vec::new(),
             Event::Message { message, .. }
                 if matches!(
@@ -163,6 +169,23 @@ impl World {
             }
             self.pass(1);
         }
+    }
+
+    /// Lets all friends vote to accept the model of a held end.
+    fn vote_for_model(&mut self) {
+        let held = self.tip(0);
+        let mut amendment = Amendment::new(&held, &self.config, self.id(0), "accept".into());
+        amendment.set = held.acceptance(&self.config).unwrap();
+        let proposal = amendment.sign(&self.peers[0].keys);
+        for peer in FRIENDS {
+            let ballot = Ballot::new(amendment.id(), true).sign(amendment.run, &self.peers[peer].keys);
+            self.give(peer, Input::Submitted(&proposal));
+            self.give(peer, Input::Submitted(&ballot));
+        }
+    }
+
+    fn may_stop(&self, peer: usize) -> bool {
+        self.peers[peer].state.as_ref().unwrap().is_stranded(self.local(peer))
     }
 
     /// Whether the friends all train on a reclaimed branch, and so make points final.
@@ -294,22 +317,15 @@ fn electors_whose_decision_is_left_out_refuse_the_release_of_the_end_and_reclaim
         world.pass(60);
         world.wake(&FRIENDS);
         world.pass(200);
-        let held = world.tip(0);
-        assert!(held.holds_end());
-        let mut amendment = Amendment::new(&held, &world.config, world.id(0), "accept".into());
-        amendment.set = held.acceptance(&world.config).unwrap();
-        let proposal = amendment.sign(&world.peers[0].keys);
-        for peer in FRIENDS.into_iter().filter(|_| has_voted) {
-            let ballot = Ballot::new(amendment.id(), true).sign(amendment.run, &world.peers[peer].keys);
-            world.give(peer, Input::Submitted(&proposal));
-            world.give(peer, Input::Submitted(&ballot));
+        assert!(world.tip(0).holds_end());
+        if has_voted {
+            world.vote_for_model();
         }
         // A peer stays for the record that should pass the decision, but not for ever.
-        let may_stop = |world: &World| world.peers[0].state.as_ref().unwrap().is_stranded(world.local(0));
         world.pass(3);
-        assert_eq!(may_stop(&world), !has_voted);
+        assert_eq!(world.may_stop(0), !has_voted);
         world.pass(200);
-        assert!(may_stop(&world));
+        assert!(world.may_stop(0));
         world.pass(ABSENCE_SECS - 3);
         assert!(!world.tip(CENSOR).holds_end());
         assert!(FRIENDS.iter().all(|peer| world.tip(*peer).holds_end() == has_voted));
@@ -319,4 +335,55 @@ fn electors_whose_decision_is_left_out_refuse_the_release_of_the_end_and_reclaim
         }
         assert!(world.tip(0).has_ended_for_good(&world.config), "{has_voted}");
     }
+}
+
+#[test]
+fn a_peer_stops_waiting_for_a_decision_if_the_lone_voter_makes_no_records() {
+    let mut world = World::after_night_until(Some(2_600_000), Censor::Decisions);
+    world.pass(60);
+    world.wake(&FRIENDS);
+    world.pass(200);
+    world.set_attack(CENSOR, Box::new(Censor::Records));
+    world.vote_for_model();
+    world.pass(3);
+    let last = world.tip(0).agreed.round;
+    assert!(!world.may_stop(0));
+    world.pass(300);
+    assert!(world.may_stop(0) && world.tip(0).agreed.round == last);
+}
+
+#[test]
+fn electors_that_have_backed_a_discarded_end_reclaim_the_run_and_end_it() {
+    let [mut discarded, mut world] = [400_000, 500_000].map(|end_tokens| {
+        let conditions = Conditions {
+            protocol: PROTOCOL,
+            absence_secs: Some(ABSENCE_SECS as u32),
+            end_tokens: Some(end_tokens),
+            ..Conditions::default()
+        };
+        let text = "rounds = 100000\nlimit_secs = 3000.0\nvesting_rounds = 1500";
+        World::under(&conditions, &Scenario::from_toml(text).unwrap())
+    });
+    let is_end_open = |world: &World| !Locks::default().allow_commit(&world.tip(0), &world.config);
+    discarded.pass(5);
+    discarded.run_until(|world| is_end_open(world) && world.peers[0].disk.logbook.locks != Locks::default());
+    world.pass(5);
+    for peer in FRIENDS {
+        world.crash(peer);
+        world.peers[peer].disk.logbook.locks = discarded.peers[0].disk.logbook.locks.clone();
+    }
+    world.wake(&FRIENDS);
+    world.pass(5);
+    world.run_until(is_end_open);
+    world.pass(100);
+    world.reclaim(&FRIENDS, Some(1));
+    world.pass(ABSENCE_SECS - 200);
+    assert!(world.tip(0).reclaims() == 1 && is_end_open(&world));
+    world.pass(300);
+    assert!(world.tip(0).has_ended_for_good(&world.config));
+    // The first signers have signed, so a contract can follow.
+    let signatures = world.records(0).flat_map(|one| one.record.contributions.clone());
+    let signatures = signatures.filter(|one| one.commit.statement_signature.is_some());
+    let signers: BTreeSet<PeerId> = signatures.map(|one| one.member).collect();
+    assert!(signers.len() >= 3, "{signers:?}");
 }

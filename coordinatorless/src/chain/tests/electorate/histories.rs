@@ -167,3 +167,42 @@ fn a_signer_that_has_seen_a_statement_accepted_signs_no_other_of_that_number() {
     kept.play(30);
     assert_eq!(kept.chain.agreed.statements.accepted, accepted);
 }
+
+/// Returns a run whose friends have left after the training. Its last statement gives the cheat so many further points.
+fn closed_alone(further_points: u128) -> Swarm {
+    let mut swarm = friends(&[("training.end_tokens", "3072"), ("rewards.statement_rounds", "1000")]);
+    let cheat = swarm.id(3);
+    swarm.chain.ledger.open(cheat).vested += further_points;
+    swarm.keep(&[3], Exit::SignOff);
+    swarm.play(30);
+    swarm
+}
+
+#[test]
+fn an_elector_gives_up_its_end_only_after_a_reclaim_and_the_allowed_absence() {
+    const ABSENCE: Micros = 1000;
+    let [mut discarded, kept] = [0, 1].map(closed_alone);
+    visit(&mut discarded, 0);
+    let mut reclaimed = kept.clone();
+    reclaimed.chain = reclaim::reclaim(&kept, &reclaim::mandates(&kept, &[0, 1, 2], 0)).unwrap();
+    let backs = |steps: &[(&Swarm, Micros)]| {
+        let mut locks = discarded.locks[0].clone();
+        for (swarm, now) in steps {
+            locks.reconsider_end(&swarm.chain, &swarm.config, *now, ABSENCE);
+            locks.follow(&swarm.chain, &swarm.config, &swarm.id(0));
+        }
+        let allows_signature = locks.allow_signature(&kept.chain, &kept.config);
+        assert_eq!(allows_signature, locks.allow_commit(&kept.chain, &kept.config));
+        allows_signature
+    };
+    assert!(backs(&[(&kept, 0), (&reclaimed, ABSENCE)]));
+    assert!(!backs(&[(&kept, 0), (&reclaimed, ABSENCE - 1)]));
+    assert!(!backs(&[(&kept, 0), (&kept, ABSENCE)]));
+    assert!(backs(&[(&reclaimed, 0), (&reclaimed, ABSENCE)]));
+    assert!(!backs(&[
+        (&kept, 0),
+        (&discarded, 1),
+        (&kept, 2),
+        (&reclaimed, ABSENCE)
+    ]));
+}

@@ -14,7 +14,7 @@ fn statement(signed: Signed) -> Statement {
     (signed.signer, statement, signed.signature)
 }
 
-fn mandates(swarm: &Swarm, signers: &[usize], leader: usize) -> Vec<Statement> {
+pub(super) fn mandates(swarm: &Swarm, signers: &[usize], leader: usize) -> Vec<Statement> {
     let sign = |at: &usize| {
         swarm
             .chain
@@ -31,7 +31,7 @@ fn proof(swarm: &Swarm, mandates: &[Statement]) -> Vec<Statement> {
     [&[statement(own)], mandates].concat()
 }
 
-fn reclaim(swarm: &Swarm, mandates: &[Statement]) -> Option<ChainState> {
+pub(super) fn reclaim(swarm: &Swarm, mandates: &[Statement]) -> Option<ChainState> {
     let checked = check_proof(&swarm.chain, &swarm.config, &proof(swarm, mandates), Scheme::KeyedHash);
     checked.ok().map(|(start, _)| start)
 }
