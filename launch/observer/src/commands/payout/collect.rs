@@ -526,14 +526,20 @@ fn check(args: &ContractArgs) -> Result<()> {
     }
     if is_true && !is_followed {
         println!("signers  gone: the contract pays what they have signed, but can learn of no later points");
+        let part = funds.part.map(|part| number_in(&part[0]));
+        // The contract refuses statements from before one that it pays in part.
         let reach = all.reach_of(&contract.last, |signed| {
-            funds.cost(signed.statement.points) <= funds.covered
+            Some(u128::from(signed.statement.round.0)) >= part && funds.cost(signed.statement.points) <= funds.covered
         });
         if reach > round {
             println!(
                 "         it can still take the statement of round {reach}; run `murmur payout state` before its refund"
             );
-        } else if round > 0 && funds.part.is_none() {
+        } else if let Some(part) = part {
+            println!(
+                "         it pays the statement of round {part} only in part; `murmur payout state` names the missing money, which the sponsor should send before a new offer"
+            );
+        } else if round > 0 {
             println!("         after its refund, the sponsor can pay for those with `murmur offer --since {round}`");
         }
     }
