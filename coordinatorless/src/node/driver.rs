@@ -174,6 +174,7 @@ struct Driver {
     waits: Waits,
     straggler: watch::Sender<Option<Straggler>>,
     awaited_voters: watch::Sender<Vec<PeerId>>,
+    lacks_source: watch::Sender<bool>,
     /// Number of notices that were lost because the event log was too slow.
     lost_notices: u64,
     /// The last [`Notice::Advanced`]: the last record that was applied to the model.
@@ -196,6 +197,7 @@ pub struct NodeBuilder {
     lottery: Option<Arc<dyn Lottery>>,
     straggler: watch::Sender<Option<Straggler>>,
     awaited_voters: watch::Sender<Vec<PeerId>>,
+    lacks_source: watch::Sender<bool>,
     is_server: bool,
     stands_by: bool,
     goes_on_alone: bool,
@@ -215,6 +217,7 @@ impl NodeBuilder {
             lottery: None,
             straggler: watch::Sender::default(),
             awaited_voters: watch::Sender::default(),
+            lacks_source: watch::Sender::default(),
             is_server: false,
             stands_by: false,
             goes_on_alone: false,
@@ -274,6 +277,12 @@ impl NodeBuilder {
     #[doc(hidden)]
     pub fn awaited_voters(self, awaited_voters: watch::Sender<Vec<PeerId>>) -> Self {
         Self { awaited_voters, ..self }
+    }
+
+    /// Sets the receiver of the news that the model waits for updates or a snapshot, which no peer has delivered.
+    #[doc(hidden)]
+    pub fn lacks_source(self, lacks_source: watch::Sender<bool>) -> Self {
+        Self { lacks_source, ..self }
     }
 
     /// Lets the caller see the peers on their way, and lets a founder wait for them.
@@ -426,6 +435,7 @@ impl Driver {
             waits: Waits::default(),
             straggler: builder.straggler,
             awaited_voters: builder.awaited_voters,
+            lacks_source: builder.lacks_source,
             lost_notices: 0,
             last: None,
             linger,

@@ -60,6 +60,8 @@ pub(super) struct ModelSync {
     reached: Option<Round>,
     /// The last round after which the records named another model than this peer had computed.
     differed: Option<Round>,
+    /// Whether the last attempt to fetch a snapshot and the records since has failed.
+    lacks_source: bool,
 }
 
 /// The result of a task of [`ModelSync`], with its epoch.
@@ -81,12 +83,18 @@ impl ModelSync {
             model: None,
             reached: None,
             differed: None,
+            lacks_source: false,
         }
     }
 
     /// Round and root hash of the trainer's model, unless it is being loaded.
     pub fn model(&self) -> Option<(Round, Hash)> {
         self.model
+    }
+
+    /// Returns whether the model waits for data that no peer has delivered.
+    pub fn lacks_source(&self) -> bool {
+        self.lacks_source
     }
 
     /// Returns whether the trainer's model is the one after `round`, and no record waits to be applied.
@@ -214,6 +222,7 @@ impl ModelSync {
         if epoch != self.epoch {
             return Vec::new();
         }
+        self.lacks_source = matches!(outcome, SyncOutcome::Source(_, _, Err(_)));
         match outcome {
             SyncOutcome::Record(_, Ok(record)) => {
                 let round = record.decided.record.slot.round;

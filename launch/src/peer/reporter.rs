@@ -185,6 +185,11 @@ impl Reporter {
         self.checkup.awaited_voters.clone()
     }
 
+    /// Returns the sender with which the node says that it cannot fetch the model's data.
+    pub fn lacks_source(&self) -> watch::Sender<bool> {
+        self.checkup.lacks_source.clone()
+    }
+
     /// Reports until all senders of `notices` are gone. Returns the event log, so that the caller can write its
     /// last line.
     pub async fn run(

@@ -63,6 +63,7 @@ impl Driver {
         self.lobby.follow(self.state.is_waiting(), has_ended);
         self.context.steering.show(self.state.open_amendments());
         self.awaited_voters.send_replace(self.state.awaited_voters(self.now()));
+        self.lacks_source.send_replace(self.sync.lacks_source());
         let status = NodeStatus {
             chain: self.state.chain().clone(),
             model: self.sync.model(),

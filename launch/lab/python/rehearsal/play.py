@@ -328,9 +328,15 @@ class Play:
     def is_paused(self) -> bool:
         return any(computer.status.get("amendments", {}).get("paused") for computer in self.present())
 
+    def needs_absent_members(self) -> bool:
+        """Whether the present peers lack the votes of others, or the last updates of one that has crashed."""
+        has_crash = any(computer.absence in CRASHES for computer in self.computers)
+        lacks_updates = all("waits for the run's last updates" in computer.health() for computer in self.present())
+        return not self.has_quorum() or (has_crash and lacks_updates)
+
     def must_train(self) -> bool:
         """Whether a user can expect the next round, because the members with the votes are there."""
-        return self.has_quorum() and not self.is_paused() and self.progress() < 1
+        return not self.needs_absent_members() and not self.is_paused() and self.progress() < 1
 
     def beat(self) -> None:
         self.start_cheating()
@@ -403,7 +409,7 @@ class Play:
             has_ended = any(computer.has_finished() for computer in self.computers)
             if self.wait(PATIENCE if has_ended else LONG_MORNING * BEAT_SECS, has_moved):
                 continue
-            if absent and (self.is_paused() or not self.has_quorum()):
+            if absent and (self.is_paused() or self.needs_absent_members()):
                 self.bring_back(absent[0])
             else:
                 self.until("the run goes on, or its peers end", has_moved)

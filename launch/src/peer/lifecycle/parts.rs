@@ -84,6 +84,7 @@ impl Parts {
             entrant: entrant(shared)?,
             straggler: reporter.straggler(),
             awaited_voters: reporter.awaited_voters(),
+            lacks_source: reporter.lacks_source(),
             dropped_audits: compute.dropped_audits,
         };
         let (notices_sender, notices) = mpsc::channel(4096);
@@ -141,6 +142,7 @@ pub struct NodeExtras {
     entrant: Entrant,
     straggler: watch::Sender<Option<Straggler>>,
     awaited_voters: watch::Sender<Vec<PeerId>>,
+    lacks_source: watch::Sender<bool>,
     dropped_audits: mpsc::Receiver<AuditTask>,
 }
 
@@ -156,6 +158,7 @@ impl NodeExtras {
             .standing_by(shared.role == Role::Standby)
             .going_on_alone(!shared.machine.invocation.awaits_voters())
             .awaited_voters(self.awaited_voters)
+            .lacks_source(self.lacks_source)
             .lobby(shared.lobby.clone())
             .dropped_audits(self.dropped_audits)
     }

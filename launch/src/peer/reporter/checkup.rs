@@ -32,6 +32,8 @@ use crate::peer::ruin::Losses;
 
 /// The time that absent voters get to answer before the user hears that this peer waits for them.
 const ANSWER_TIME: Duration = Duration::from_secs(5);
+/// The time without data after which the user hears that no member delivers the model's last updates.
+const DELIVERY_TIME: Duration = Duration::from_secs(15);
 
 pub struct Checkup {
     me: PeerId,
@@ -45,6 +47,8 @@ pub struct Checkup {
     /// The absent voters without which this peer does not train, and the last time at which there were none.
     pub awaited_voters: watch::Sender<Vec<PeerId>>,
     unhindered_at: Instant,
+    /// Whether the last attempt to fetch the model's data has failed.
+    pub lacks_source: watch::Sender<bool>,
     /// The settings of a peer that stands by in a rest.
     standby: Option<OwnSettings>,
     /// Says for whom the run waits before its first round.
@@ -78,6 +82,7 @@ impl Checkup {
             straggler: watch::Sender::default(),
             awaited_voters: watch::Sender::default(),
             unhindered_at: Instant::now(),
+            lacks_source: watch::Sender::default(),
             standby: (shared.role == Role::Standby).then(|| local.clone()),
             gathering: None,
             has_decided: false,
@@ -224,13 +229,16 @@ impl Checkup {
     /// Returns the conditions about absent and slow members.
     fn of_others(&self, node: &NodeStatus, facts: &Facts, waiting: Option<String>) -> Vec<Condition> {
         let mut all = Vec::new();
+        let cause = if facts.heard == 0 { Cause::Alone } else { Cause::Stalled };
+        let lacks_updates = *self.lacks_source.borrow() && self.pace.moved_at().elapsed() >= DELIVERY_TIME;
         if let Some(text) = waiting {
-            let cause = if facts.heard == 0 { Cause::Alone } else { Cause::Stalled };
             all.push(Kind::AwaitsVoters.with(cause, text));
             let is_other_release = |failure: &DialError| matches!(failure, DialError::OtherVersion { .. });
             if facts.failures.iter().any(is_other_release) {
                 all.push(Kind::OtherRelease.with(cause, explain(&facts.failures, self.has_relay)));
             }
+        } else if lacks_updates {
+            all.push(Kind::AwaitsUpdates.with(cause, votes::lacking_updates(&node.chain)));
         } else if self.place != Place::Server {
             all.extend(votes::doubt(node, self.dir.path()));
         }

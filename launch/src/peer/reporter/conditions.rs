@@ -22,6 +22,8 @@ pub enum Kind {
     /// An awaited voter runs a release that cannot talk to this one.
     OtherRelease,
     AwaitsVoters,
+    /// The members that hold the data of the last records are absent.
+    AwaitsUpdates,
     NotCounted,
     TextMissing,
     Stalled,
@@ -49,7 +51,7 @@ impl Kind {
     fn follows(self, headline: &Condition) -> bool {
         match self {
             Self::AwaitsVoters => matches!(headline.kind, Self::Alone | Self::OtherRelease),
-            Self::Contested | Self::SilentVoters => headline.kind == Self::Alone,
+            Self::AwaitsUpdates | Self::Contested | Self::SilentVoters => headline.kind == Self::Alone,
             Self::Straggler => headline.cause == Cause::Healthy,
             Self::SlowRound => matches!(headline.cause, Cause::Healthy | Cause::Starting),
             Self::Diverged | Self::PoorLearning | Self::FewVerdicts => true,

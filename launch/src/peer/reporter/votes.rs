@@ -71,6 +71,16 @@ pub fn waiting(node: &NodeStatus, config: &RunConfig, me: &PeerId, awaited: &[Pe
     }
 }
 
+/// Says that this peer cannot fetch the data of the current model, and what its user can do.
+pub fn lacking_updates(chain: &ChainState) -> String {
+    let text = "This peer waits for the run's last updates, and does not train; its log says what it cannot fetch. Keep this peer running, and ask absent members to start theirs (murmur join).";
+    if chain.has_electorate() {
+        format!("{text} If nobody delivers them, see `murmur reclaim --help`.")
+    } else {
+        text.to_owned()
+    }
+}
+
 /// Returns the voters from before a minority's branch that have not joined it, if theirs could still replace it.
 fn rivals(chain: &ChainState) -> Option<Voters> {
     let contested = chain.agreed.contested.as_ref()?;
