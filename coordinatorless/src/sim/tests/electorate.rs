@@ -273,3 +273,29 @@ fn an_author_that_leaves_as_its_auditor_returns_still_gives_the_receipt() {
         assert_eq!(paid_audits(secs), 1, "{secs}");
     }
 }
+
+#[test]
+fn a_light_elector_leaves_a_late_audit_to_an_absent_one_that_can_clear_it_alone() {
+    let has_audited = |speeds: &str| {
+        let text = format!(
+            r#"
+            rounds = 1000
+            limit_secs = 160.0
+            vesting_rounds = 1500
+            verification.audit_permille = 1
+            {speeds}
+            faults = [
+                {{ at_secs = 60.0, peers = [0, 1, 2], kind = "leave" }},
+                {{ at_secs = 100.0, peers = [0], kind = "restart" }},
+            ]"#
+        );
+        let (_, chain) = play_under(PROTOCOL, &text);
+        let [auditor, author] = [0, 3].map(|peer| Scenario::default().keys(peer).id());
+        assert!(chain.is_active(&auditor));
+        let unwitnessed = chain.unwitnessed();
+        let span = unwitnessed.span(&author);
+        span.is_none_or(|span| span.unchecked_from(&auditor) != Some(span.first))
+    };
+    assert!(!has_audited("speeds = [0.15, 1.0, 0.15, 0.15]"));
+    assert!(has_audited(""));
+}
