@@ -50,7 +50,15 @@ struct EndLock {
 
 impl Locks {
     /// Gives up an end that has been in conflict with the chain for the allowed `absence`, if the run has been reclaimed meanwhile.
-    pub fn reconsider_end(&mut self, chain: &ChainState, config: &RunConfig, now: Micros, absence: Micros) {
+    /// The peer `me` must still be an elector: after its lapse, a cheat could have reclaimed the run alone.
+    pub fn reconsider_end(
+        &mut self,
+        chain: &ChainState,
+        config: &RunConfig,
+        me: &PeerId,
+        now: Micros,
+        absence: Micros,
+    ) {
         let Some((lock, points)) = self.end.as_mut().zip(chain.end_to_seal(config)) else {
             return;
         };
@@ -59,8 +67,10 @@ impl Locks {
             lock.conflicts_since = None;
             return;
         }
-        let since = *lock.conflicts_since.get_or_insert(now);
-        if chain.reclaims() > lock.reclaims && now.saturating_sub(since) >= absence {
+        // A time in the future means that the clock was set back.
+        let since = lock.conflicts_since.map_or(now, |since| since.min(now));
+        lock.conflicts_since = Some(since);
+        if chain.reclaims() > lock.reclaims && chain.is_elector(me) && now - since >= absence {
             self.end = None;
             // Commits without signatures would replace the signers, which no contract can follow.
             self.statements.retain(|(number, _)| *number < self.closed_statements);

@@ -77,15 +77,16 @@ impl State {
         }
         let mut logbook = ctx.logbook.clone();
         let locks = &mut logbook.locks;
-        locks.reconsider_end(&ctx.chain, &ctx.config, ctx.time_of_day(), ctx.allowed_absence());
-        locks.follow(&ctx.chain, &ctx.config, &ctx.me());
-        let backs_other_end = !locks.allow_commit(&ctx.chain, &ctx.config);
-        let withholds = ctx.chain.agreed.statements.is_signer(&ctx.me())
-            && (backs_other_end || ctx.chain.would_dispossess(&ctx.config, &ctx.me()));
+        let me = ctx.me();
+        locks.reconsider_end(&ctx.chain, &ctx.config, &me, ctx.time_of_day(), ctx.allowed_absence());
+        locks.follow(&ctx.chain, &ctx.config, &me);
+        let is_signer = ctx.chain.agreed.statements.is_signer(&me);
+        let backs_other_end = (is_signer || ctx.chain.is_active(&me)) && !locks.allow_commit(&ctx.chain, &ctx.config);
+        let withholds = backs_other_end || (is_signer && ctx.chain.would_dispossess(&ctx.config, &me));
         let is_news = withholds && !self.attendance.withholds_signature;
         if is_news && backs_other_end {
             tracing::warn!(
-                "this peer has backed other last points than the run has now, so it does not help to end the run a second time. Ask the other members and the sponsors whether they have seen an end. If nobody has, see `murmur reclaim --help`: after a reclaim, and one allowed absence from now, this peer backs the new points"
+                "this peer has backed other last points than the run has now, so it does not help to end the run a second time. Ask the other members and the sponsors whether they have seen an end. If nobody has, keep this peer running, and see `murmur reclaim --help`: after a reclaim, an elector backs the new points once its first such warning is one allowed absence old"
             );
         } else if is_news {
             tracing::warn!(

@@ -188,7 +188,7 @@ fn an_elector_gives_up_its_end_only_after_a_reclaim_and_the_allowed_absence() {
     let backs = |steps: &[(&Swarm, Micros)]| {
         let mut locks = discarded.locks[0].clone();
         for (swarm, now) in steps {
-            locks.reconsider_end(&swarm.chain, &swarm.config, *now, ABSENCE);
+            locks.reconsider_end(&swarm.chain, &swarm.config, &swarm.id(0), *now, ABSENCE);
             locks.follow(&swarm.chain, &swarm.config, &swarm.id(0));
         }
         let allows_signature = locks.allow_signature(&kept.chain, &kept.config);
@@ -199,6 +199,10 @@ fn an_elector_gives_up_its_end_only_after_a_reclaim_and_the_allowed_absence() {
     assert!(!backs(&[(&kept, 0), (&reclaimed, ABSENCE - 1)]));
     assert!(!backs(&[(&kept, 0), (&kept, ABSENCE)]));
     assert!(backs(&[(&reclaimed, 0), (&reclaimed, ABSENCE)]));
+    assert!(backs(&[(&kept, 99 * ABSENCE), (&kept, 0), (&reclaimed, ABSENCE)]));
+    let mut without_elector = reclaimed.clone();
+    without_elector.chain.apply_resignation(kept.id(0));
+    assert!(!backs(&[(&kept, 0), (&without_elector, ABSENCE)]));
     assert!(!backs(&[
         (&kept, 0),
         (&discarded, 1),
