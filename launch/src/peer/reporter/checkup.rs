@@ -148,6 +148,8 @@ impl Checkup {
             all.list.extend(self.of_own_work(&facts));
             all.list.extend(self.of_others(node, &facts, waiting));
             all.list.extend(self.pace.judge(signs, now));
+        } else {
+            all.list.extend(self.of_missing_updates(node, Cause::Stalled));
         }
         let disk = disk_health(&self.dir);
         all.list
@@ -230,21 +232,26 @@ impl Checkup {
     fn of_others(&self, node: &NodeStatus, facts: &Facts, waiting: Option<String>) -> Vec<Condition> {
         let mut all = Vec::new();
         let cause = if facts.heard == 0 { Cause::Alone } else { Cause::Stalled };
-        let lacks_updates = *self.lacks_source.borrow() && self.pace.moved_at().elapsed() >= DELIVERY_TIME;
         if let Some(text) = waiting {
             all.push(Kind::AwaitsVoters.with(cause, text));
             let is_other_release = |failure: &DialError| matches!(failure, DialError::OtherVersion { .. });
             if facts.failures.iter().any(is_other_release) {
                 all.push(Kind::OtherRelease.with(cause, explain(&facts.failures, self.has_relay)));
             }
-        } else if lacks_updates {
-            all.push(Kind::AwaitsUpdates.with(cause, votes::lacking_updates(&node.chain)));
+        } else if let Some(condition) = self.of_missing_updates(node, cause) {
+            all.push(condition);
         } else if self.place != Place::Server {
             all.extend(votes::doubt(node, self.dir.path()));
         }
         let straggler = *self.straggler.borrow();
         all.extend(straggler.map(|straggler| Kind::Straggler.harmless(self.name_straggler(straggler))));
         all
+    }
+
+    /// Returns a condition if no member has delivered the model's last updates for a while.
+    fn of_missing_updates(&self, node: &NodeStatus, cause: Cause) -> Option<Condition> {
+        let has_waited = *self.lacks_source.borrow() && self.pace.moved_at().elapsed() >= DELIVERY_TIME;
+        has_waited.then(|| Kind::AwaitsUpdates.with(cause, votes::lacking_updates(&node.chain, &self.context.config)))
     }
 
     fn of_model(&mut self, node: &NodeStatus, learning: &Learning) -> Conditions {

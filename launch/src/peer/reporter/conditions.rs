@@ -51,7 +51,8 @@ impl Kind {
     fn follows(self, headline: &Condition) -> bool {
         match self {
             Self::AwaitsVoters => matches!(headline.kind, Self::Alone | Self::OtherRelease),
-            Self::AwaitsUpdates | Self::Contested | Self::SilentVoters => headline.kind == Self::Alone,
+            Self::AwaitsUpdates => matches!(headline.kind, Self::Alone | Self::Idle | Self::IdleWithoutQuorum),
+            Self::Contested | Self::SilentVoters => headline.kind == Self::Alone,
             Self::Straggler => headline.cause == Cause::Healthy,
             Self::SlowRound => matches!(headline.cause, Cause::Healthy | Cause::Starting),
             Self::Diverged | Self::PoorLearning | Self::FewVerdicts => true,
@@ -152,6 +153,12 @@ mod tests {
             (Kind::AwaitsVoters, Cause::Stalled, "AwaitsVoters Diverged"),
             (Kind::OtherRelease, Cause::Stalled, "OtherRelease AwaitsVoters Diverged"),
             (Kind::Alone, Cause::Alone, "Alone AwaitsVoters Diverged Contested"),
+            (Kind::Idle, Cause::Healthy, "Idle Diverged Straggler"),
+            (
+                Kind::AwaitsUpdates,
+                Cause::Stalled,
+                "Idle AwaitsUpdates Diverged Straggler",
+            ),
             (Kind::DiskFull, Cause::DiskFull, "DiskFull Diverged"),
         ] {
             conditions.list.push(kind.with(cause, format!("{kind:?}")));
