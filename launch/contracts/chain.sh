@@ -54,6 +54,11 @@ begin_chain() {
 
 balance() { "$cast" call "$coin" 'balanceOf(address)(uint256)' "$1" | cut -d' ' -f1; }
 
+# store CONTRACT SLOT NUMBER: changes a variable of a payout contract.
+store() { "$cast" rpc anvil_setStorageAt "$1" "$2" "$("$cast" to-uint256 "$3")" >/dev/null; }
+# shellcheck disable=SC2034 # the scripts that source this one use it
+readonly PART_ROUND=0x8
+
 # has_met FAULT...: fails unless the provider has shown Murmur each of these faults.
 has_met() {
   local fault faults

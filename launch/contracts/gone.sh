@@ -23,6 +23,8 @@ found founder --set absence_secs=0 --set rewards.nominal_round_secs=86400 --set 
 peers=($!)
 offer "$PRICE" "$MONEY" --since 0 --ticket none --dir "$place/founder"
 old=$(created "$offers" 1)
+offer "$PRICE" 1 --since 0 --ticket none --dir "$place/founder"
+poor=$(created "$offers" 2)
 stale=$("$program" ticket --dir "$place/founder")
 for name in second third fourth heir; do
   "$program" join "$stale" --dir "$place/$name" "${LOCAL[@]}" >"$place/$name.log" 2>&1 9>&- &
@@ -45,6 +47,13 @@ kill -KILL "${peers[2]}"
 murmur wait --until 'members<=2' --timeout 300
 pass_rounds 116
 
+send payout state "$poor"
+[[ "$(murmur payout check "$poor")" == *"only in part"* ]] || fail "check does not name the statement that is paid in part"
+# A contract refuses the statements before one that it pays in part.
+store "$old" "$PART_ROUND" 1000000
+checked=$(murmur payout check "$old")
+[[ "$checked" == *"round 1000000 in part that is NOT"* && "$checked" != *"its refund"* ]] || fail "check says: $checked"
+store "$old" "$PART_ROUND" 0
 [[ "$(murmur payout check "$old")" == *"before its refund"* ]] || fail "check does not advise to bring the last statements"
 send payout state "$old"
 send payout claim "$old" --all
@@ -55,7 +64,7 @@ echo "the money that the first signers have stated was paid"
 last_stated=$(murmur payout check "$old" | grep -oP -- '--since \K[0-9]+')
 
 offer "$PRICE" "$MONEY" --publish-address --dir "$place/heir"
-new=$(created "$offers" 2)
+new=$(created "$offers" 3)
 pass_rounds 32
 send payout state "$new"
 send payout claim "$new"
@@ -63,7 +72,7 @@ send payout claim "$new"
 echo "a new sponsor pays for the statements of the new signers"
 
 offer "$PRICE" "$MONEY" --since "$last_stated" --ticket none --dir "$place/heir"
-continued=$(created "$offers" 3)
+continued=$(created "$offers" 4)
 checked=$(murmur payout check "$continued" --json)
 [[ "$(field ledger_matches <<<"$checked") $(field follows_run <<<"$checked")" == "True True" ]] || fail "check says: $checked"
 send payout state "$continued"

@@ -114,9 +114,7 @@ check() {
   echo "after round $1, $paid members have exactly what their points are worth"
 }
 
-# store CONTRACT SLOT NUMBER: changes a variable of a payout contract.
-store() { "$cast" rpc anvil_setStorageAt "$1" "$2" "$("$cast" to-uint256 "$3")" >/dev/null; }
-readonly PART_ROUND=0x8 ADVANCES=0xe
+readonly ADVANCES=0xe
 if [[ "$length" != --released ]]; then
   # An open part that is newer than the records holds up no earned money.
   store "$early" "$PART_ROUND" 1000000

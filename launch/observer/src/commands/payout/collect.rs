@@ -535,10 +535,15 @@ fn check(args: &ContractArgs) -> Result<()> {
             println!(
                 "         it can still take the statement of round {reach}; run `murmur payout state` before its refund"
             );
-        } else if let Some(part) = part {
-            println!(
-                "         it pays the statement of round {part} only in part; `murmur payout state` names the missing money, which the sponsor should send before a new offer"
-            );
+        } else if let Some((part, words)) = part.zip(funds.part) {
+            match all.series_of(&words) {
+                Some(_) => println!(
+                    "         it pays the statement of round {part} only in part; `murmur payout state` names the missing money, which the sponsor should send before a new offer"
+                ),
+                None => println!(
+                    "         it pays a statement of round {part} in part that is NOT in this peer's records: send it no more money"
+                ),
+            }
         } else if round > 0 {
             println!("         after its refund, the sponsor can pay for those with `murmur offer --since {round}`");
         }
