@@ -9,8 +9,8 @@
 //! statement. So a signer gives up a statement that it has not seen accepted, once a quorum has made another history final.
 //!
 //! The lock on an end cannot be released like that. One visit seals, so the cheat may hold a sealed end that no honest peer has seen.
-//! A peer gives it up only after one allowed absence, in which any honest peer with that end could show it, and after a reclaim,
-//! which the users of a majority must order.
+//! A peer gives it up only after it has run for one allowed absence, in which any honest peer with that end could show it, and after a reclaim.
+//! Its own user must order that too: those that have seen an end leave, and after their lapse a cheat may have a majority of the rest.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -44,33 +44,40 @@ struct EndLock {
     points: Hash,
     /// The number of the run's reclaims when the peer last backed these points.
     reclaims: u32,
-    /// The time of day since which the peer's chain has had other last points.
-    conflicts_since: Option<Micros>,
+    conflict: Option<Conflict>,
+}
+
+/// The peer's chain has other last points than it has backed.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
+struct Conflict {
+    /// The time for which the peer has run since. Unlike the time of day, that cannot jump.
+    online_time: Micros,
+    /// Whether the peer's user has ordered a reclaim since.
+    is_reclaim_ordered: bool,
 }
 
 impl Locks {
-    /// Gives up an end that has been in conflict with the chain for the allowed `absence`, if the run has been reclaimed meanwhile.
-    /// The peer `me` must still be an elector: after its lapse, a cheat could have reclaimed the run alone.
-    pub fn reconsider_end(
-        &mut self,
-        chain: &ChainState,
-        config: &RunConfig,
-        me: &PeerId,
-        now: Micros,
-        absence: Micros,
-    ) {
+    /// Notes that this peer's user has ordered a reclaim. That counts only after the user has been warned of a conflict.
+    pub fn note_reclaim_order(&mut self) {
+        if let Some(conflict) = self.end.as_mut().and_then(|lock| lock.conflict.as_mut()) {
+            conflict.is_reclaim_ordered = true;
+        }
+    }
+
+    /// Gives up an end that has been in conflict with the chain for the allowed `absence`, if the user has ordered that, and the run has
+    /// been reclaimed. The peer has run with the conflict for the time `elapsed` since the last call.
+    pub fn reconsider_end(&mut self, chain: &ChainState, config: &RunConfig, elapsed: Micros, absence: Micros) {
         let Some((lock, points)) = self.end.as_mut().zip(chain.end_to_seal(config)) else {
             return;
         };
         if lock.points == points {
             lock.reclaims = lock.reclaims.max(chain.reclaims());
-            lock.conflicts_since = None;
+            lock.conflict = None;
             return;
         }
-        // A time in the future means that the clock was set back.
-        let since = lock.conflicts_since.map_or(now, |since| since.min(now));
-        lock.conflicts_since = Some(since);
-        if chain.reclaims() > lock.reclaims && chain.is_elector(me) && now - since >= absence {
+        let conflict = lock.conflict.get_or_insert_default();
+        conflict.online_time = conflict.online_time.saturating_add(elapsed);
+        if conflict.is_reclaim_ordered && conflict.online_time >= absence && chain.reclaims() > lock.reclaims {
             self.end = None;
             // Commits without signatures would replace the signers, which no contract can follow.
             self.statements.retain(|(number, _)| *number < self.closed_statements);
@@ -88,7 +95,7 @@ impl Locks {
             let lock = chain.end_to_seal(config).map(|points| EndLock {
                 points,
                 reclaims: chain.reclaims(),
-                conflicts_since: None,
+                conflict: None,
             });
             self.end = self.end.or(lock);
         }
@@ -108,6 +115,11 @@ impl Locks {
     pub fn allow_signature(&self, chain: &ChainState, config: &RunConfig) -> bool {
         let open = chain.statement_to_seal();
         open.is_none_or(|open| self.statements.contains(&open)) && self.allow_commit(chain, config)
+    }
+
+    /// Whether this peer has backed other last points than those of the chain's open statement.
+    pub fn backs_other_end(&self, chain: &ChainState, config: &RunConfig) -> bool {
+        self.end.is_some() && !self.allow_commit(chain, config)
     }
 
     /// Whether this peer may attend the next round.

@@ -1,6 +1,7 @@
 //! This peer's part in the electorate: it keeps its [`Logbook`], proposes lapses, and stops waiting for an overdue end (R45, R46).
 
 use crate::chain::ChainState;
+use crate::config::QuorumLoss;
 use crate::protocol::State;
 use crate::protocol::logbook::{Logbook, Mark};
 use crate::types::*;
@@ -34,7 +35,8 @@ pub(in crate::protocol) struct Attendance {
     /// The hash of the last record whose model this peer has, and that model's root.
     computed: Option<(Hash, Hash)>,
     overdue_since: Option<Micros>,
-    withholds_signature: bool,
+    /// The last time at which this process has refused to back the open statement, if it still does.
+    withheld_at: Option<Micros>,
     /// This peer's last proposal of a lapse, and its time.
     proposed: Option<(Round, Micros)>,
 }
@@ -78,22 +80,27 @@ impl State {
         let mut logbook = ctx.logbook.clone();
         let locks = &mut logbook.locks;
         let me = ctx.me();
-        locks.reconsider_end(&ctx.chain, &ctx.config, &me, ctx.time_of_day(), ctx.allowed_absence());
+        let elapsed = self.attendance.withheld_at.map_or(0, |at| ctx.now - at);
+        locks.reconsider_end(&ctx.chain, &ctx.config, elapsed, ctx.allowed_absence());
         locks.follow(&ctx.chain, &ctx.config, &me);
         let is_signer = ctx.chain.agreed.statements.is_signer(&me);
-        let backs_other_end = (is_signer || ctx.chain.is_active(&me)) && !locks.allow_commit(&ctx.chain, &ctx.config);
+        let backs_other_end = locks.backs_other_end(&ctx.chain, &ctx.config);
         let withholds = backs_other_end || (is_signer && ctx.chain.would_dispossess(&ctx.config, &me));
-        let is_news = withholds && !self.attendance.withholds_signature;
+        let is_news = withholds && self.attendance.withheld_at.is_none();
         if is_news && backs_other_end {
+            let remedy = match ctx.config.membership.on_quorum_loss {
+                QuorumLoss::Halt => "continue the run in a successor: murmur new --continue DIR",
+                QuorumLoss::Regroup => "an elector can give those points up; see `murmur reclaim --help`",
+            };
             tracing::warn!(
-                "this peer has backed other last points than the run has now, so it does not help to end the run a second time. Ask the other members and the sponsors whether they have seen an end. If nobody has, keep this peer running, and see `murmur reclaim --help`: after a reclaim, an elector backs the new points once its first such warning is one allowed absence old"
+                "this peer has backed other last points than the run has now, so it does not help to end the run a second time. Ask the other members and the sponsors whether they have seen an end. If nobody has, {remedy}"
             );
         } else if is_news {
             tracing::warn!(
                 "this peer does not sign the open statement, which would hand the contracts to a small group. Payouts through contracts may wait; compare `murmur payout` with the other members"
             );
         }
-        self.attendance.withholds_signature = withholds;
+        self.attendance.withheld_at = withholds.then_some(ctx.now);
         self.keep_logbook(logbook);
     }
 

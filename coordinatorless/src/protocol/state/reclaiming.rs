@@ -57,14 +57,15 @@ impl Reclaiming {
 impl State {
     /// Takes an order of this peer's user.
     pub(in crate::protocol) fn on_own_mandate(&mut self, order: Mandate) {
+        let mut logbook = self.ctx.logbook.clone();
         if order.leader.is_some() {
             self.reclaiming.order = Some((order, self.ctx.now));
+            logbook.locks.note_reclaim_order();
         } else {
-            let mut logbook = self.ctx.logbook.clone();
             logbook.waive_exclusion(self.ctx.time_of_day());
             self.protest.waive();
-            self.keep_logbook(logbook);
         }
+        self.keep_logbook(logbook);
     }
 
     pub(in crate::protocol) fn on_mandate(&mut self, message: &Signed) {

@@ -179,34 +179,34 @@ fn closed_alone(further_points: u128) -> Swarm {
 }
 
 #[test]
-fn an_elector_gives_up_its_end_only_after_a_reclaim_and_the_allowed_absence() {
+fn an_elector_gives_up_its_end_only_after_its_users_reclaim_and_the_allowed_absence() {
     const ABSENCE: Micros = 1000;
     let [mut discarded, kept] = [0, 1].map(closed_alone);
     visit(&mut discarded, 0);
     let mut reclaimed = kept.clone();
     reclaimed.chain = reclaim::reclaim(&kept, &reclaim::mandates(&kept, &[0, 1, 2], 0)).unwrap();
-    let backs = |steps: &[(&Swarm, Micros)]| {
+    // Each step has a chain, the time since the last step, and whether the user then orders a reclaim.
+    let backs = |steps: &[(&Swarm, Micros, bool)]| {
         let mut locks = discarded.locks[0].clone();
-        for (swarm, now) in steps {
-            locks.reconsider_end(&swarm.chain, &swarm.config, &swarm.id(0), *now, ABSENCE);
+        for (swarm, elapsed, orders) in steps {
+            locks.reconsider_end(&swarm.chain, &swarm.config, *elapsed, ABSENCE);
             locks.follow(&swarm.chain, &swarm.config, &swarm.id(0));
+            if *orders {
+                locks.note_reclaim_order();
+            }
         }
         let allows_signature = locks.allow_signature(&kept.chain, &kept.config);
         assert_eq!(allows_signature, locks.allow_commit(&kept.chain, &kept.config));
+        assert_ne!(allows_signature, locks.backs_other_end(&kept.chain, &kept.config));
         allows_signature
     };
-    assert!(backs(&[(&kept, 0), (&reclaimed, ABSENCE)]));
-    assert!(!backs(&[(&kept, 0), (&reclaimed, ABSENCE - 1)]));
-    assert!(!backs(&[(&kept, 0), (&kept, ABSENCE)]));
-    assert!(backs(&[(&reclaimed, 0), (&reclaimed, ABSENCE)]));
-    assert!(backs(&[(&kept, 99 * ABSENCE), (&kept, 0), (&reclaimed, ABSENCE)]));
-    let mut without_elector = reclaimed.clone();
-    without_elector.chain.apply_resignation(kept.id(0));
-    assert!(!backs(&[(&kept, 0), (&without_elector, ABSENCE)]));
-    assert!(!backs(&[
-        (&kept, 0),
-        (&discarded, 1),
-        (&kept, 2),
-        (&reclaimed, ABSENCE)
-    ]));
+    let (ordered, waited) = ((&kept, 0, true), (&reclaimed, ABSENCE, false));
+    assert!(backs(&[ordered, waited]));
+    assert!(backs(&[(&kept, 1, true), (&reclaimed, ABSENCE - 1, false)]));
+    assert!(backs(&[(&reclaimed, 0, true), waited]), "a late order");
+    assert!(!backs(&[ordered, (&reclaimed, ABSENCE - 1, false)]));
+    assert!(!backs(&[ordered, (&kept, ABSENCE, false)]), "no reclaim");
+    assert!(!backs(&[(&kept, 0, false), waited]), "a reclaim by others");
+    assert!(!backs(&[(&discarded, 0, true), waited]), "an order before the warning");
+    assert!(!backs(&[ordered, (&discarded, 0, false), waited]), "a new conflict");
 }
