@@ -51,7 +51,10 @@ impl Kind {
     fn follows(self, headline: &Condition) -> bool {
         match self {
             Self::AwaitsVoters => matches!(headline.kind, Self::Alone | Self::OtherRelease),
-            Self::AwaitsUpdates => matches!(headline.kind, Self::Alone | Self::Idle | Self::IdleWithoutQuorum),
+            Self::AwaitsUpdates => matches!(
+                headline.kind,
+                Self::Alone | Self::Idle | Self::IdleWithoutQuorum | Self::Ruined
+            ),
             Self::Contested | Self::SilentVoters => headline.kind == Self::Alone,
             Self::Straggler => headline.cause == Cause::Healthy,
             Self::SlowRound => matches!(headline.cause, Cause::Healthy | Cause::Starting),
@@ -156,7 +159,7 @@ mod tests {
             (Kind::Idle, Cause::Healthy, "Idle Diverged Straggler"),
             (
                 Kind::AwaitsUpdates,
-                Cause::Stalled,
+                Cause::Healthy,
                 "Idle AwaitsUpdates Diverged Straggler",
             ),
             (Kind::DiskFull, Cause::DiskFull, "DiskFull Diverged"),

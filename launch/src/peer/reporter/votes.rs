@@ -74,7 +74,7 @@ pub fn waiting(node: &NodeStatus, config: &RunConfig, me: &PeerId, awaited: &[Pe
 /// Says that this peer cannot fetch the data of the current model, and what its user can do.
 pub fn lacking_updates(chain: &ChainState, config: &RunConfig) -> String {
     let text = "This peer waits for the run's last updates, and does not train; its log says what it cannot fetch. Keep this peer running, and ask absent members to start theirs (murmur join).";
-    if chain.has_electorate() && config.membership.on_quorum_loss != QuorumLoss::Halt {
+    if chain.has_electorate() && !chain.has_ended(config) && config.membership.on_quorum_loss != QuorumLoss::Halt {
         format!("{text} If nobody delivers them, see `murmur reclaim --help`.")
     } else {
         text.to_owned()
