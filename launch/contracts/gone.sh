@@ -52,7 +52,7 @@ send payout state "$poor"
 # A contract refuses the statements before one that it pays in part.
 store "$old" "$PART_ROUND" 1000000
 checked=$(murmur payout check "$old")
-[[ "$checked" == *"round 1000000 in part that is NOT"* && "$checked" != *"its refund"* ]] || fail "check says: $checked"
+[[ "$checked" == *"part     NOT"* && "$checked" != *"its refund"* && "$checked" != *"only in part"* ]] || fail "check says: $checked"
 store "$old" "$PART_ROUND" 0
 [[ "$(murmur payout check "$old")" == *"before its refund"* ]] || fail "check does not advise to bring the last statements"
 send payout state "$old"

@@ -119,7 +119,9 @@ if [[ "$length" != --released ]]; then
   # An open part that is newer than the records holds up no earned money.
   store "$early" "$PART_ROUND" 1000000
   send payout claim "$early" --all 2>&1 | grep "claiming only for the statement of round $middle"
+  murmur payout check "$early" --json | grep '"part_matches": *false'
   store "$early" "$PART_ROUND" 0
+  murmur payout check "$early" --json | grep '"part_matches": *true'
 else
   send payout claim "$early" --all
 fi

@@ -489,6 +489,7 @@ fn check(args: &ContractArgs) -> Result<()> {
     }
     let series = all.series_of(&contract.last);
     let (is_true, is_followed) = (series.is_some(), all.is_followed_from(&contract.last));
+    let is_part_true = funds.part.is_none_or(|part| all.series_of(&part).is_some());
     // A false sponsor could say that this peer has been paid already.
     let own = dir.key()?.id();
     let settled = contract.ask_about("settled(bytes32)", own)?;
@@ -515,6 +516,7 @@ fn check(args: &ContractArgs) -> Result<()> {
         return print_json(&json!({
             "ledger_matches": is_true, "round": round as u64, "token": token, "price": price.to_string(), "unearned": left.to_string(),
             "own_points": points(earned), "own_settled": points(settled), "follows_run": is_followed, "for_new_work": free.to_string(),
+            "part_matches": is_part_true,
         }));
     }
     println!("run      {}", dir.run_config()?.name);
@@ -524,9 +526,14 @@ fn check(args: &ContractArgs) -> Result<()> {
             "ledger   NOT what this run's members have signed about round {round}: do not rely on this contract"
         ),
     }
+    let part = funds.part.map(|part| number_in(&part[0]));
+    if let Some(part) = part.filter(|_| !is_part_true) {
+        println!(
+            "part     NOT in this peer's records: the contract pays a statement of round {part} in part. Unless this peer is behind, send it no more money"
+        );
+    }
     if is_true && !is_followed {
         println!("signers  gone: the contract pays what they have signed, but can learn of no later points");
-        let part = funds.part.map(|part| number_in(&part[0]));
         // The contract refuses statements from before one that it pays in part.
         let reach = all.reach_of(&contract.last, |signed| {
             Some(u128::from(signed.statement.round.0)) >= part && funds.cost(signed.statement.points) <= funds.covered
@@ -535,16 +542,11 @@ fn check(args: &ContractArgs) -> Result<()> {
             println!(
                 "         it can still take the statement of round {reach}; run `murmur payout state` before its refund"
             );
-        } else if let Some((part, words)) = part.zip(funds.part) {
-            match all.series_of(&words) {
-                Some(_) => println!(
-                    "         it pays the statement of round {part} only in part; `murmur payout state` names the missing money, which the sponsor should send before a new offer"
-                ),
-                None => println!(
-                    "         it pays a statement of round {part} in part that is NOT in this peer's records: send it no more money"
-                ),
-            }
-        } else if round > 0 {
+        } else if let Some(part) = part.filter(|_| is_part_true) {
+            println!(
+                "         it pays the statement of round {part} only in part; `murmur payout state` names the missing money, which the sponsor should send before a new offer"
+            );
+        } else if round > 0 && part.is_none() {
             println!("         after its refund, the sponsor can pay for those with `murmur offer --since {round}`");
         }
     }
