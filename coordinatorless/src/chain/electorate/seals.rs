@@ -122,6 +122,12 @@ impl Locks {
         self.end.is_some() && !self.allow_commit(chain, config)
     }
 
+    /// Whether this peer runs in order to give up those points, as its user has ordered.
+    pub fn awaits_release(&self, chain: &ChainState, config: &RunConfig) -> bool {
+        let conflict = self.end.and_then(|lock| lock.conflict);
+        conflict.is_some_and(|one| one.is_reclaim_ordered) && self.backs_other_end(chain, config)
+    }
+
     /// Whether this peer may attend the next round.
     pub fn allow_commit(&self, chain: &ChainState, config: &RunConfig) -> bool {
         let backed = self.end.map(|lock| lock.points);

@@ -119,6 +119,9 @@ impl State {
 
     /// Whether this peer has waited in vain for enough members to end its idle run (R31). It should stop.
     pub fn is_stranded(&self, now: Micros) -> bool {
+        if self.ctx.logbook.locks.awaits_release(&self.ctx.chain, &self.ctx.config) {
+            return false;
+        }
         let lacks_voters = idle::is_stranded(&self.ctx, &self.peers, now);
         (lacks_voters && !self.absence.awaits_rest(&self.ctx, &self.peers, now)) || self.has_waited_for_electors(now)
     }

@@ -59,8 +59,10 @@ impl State {
     pub(in crate::protocol) fn on_own_mandate(&mut self, order: Mandate) {
         let mut logbook = self.ctx.logbook.clone();
         if order.leader.is_some() {
-            self.reclaiming.order = Some((order, self.ctx.now));
-            logbook.locks.note_reclaim_order();
+            // A repetition does not show that the user has seen a later warning.
+            if self.reclaiming.order.replace((order, self.ctx.now)).is_none() {
+                logbook.locks.note_reclaim_order();
+            }
         } else {
             logbook.waive_exclusion(self.ctx.time_of_day());
             self.protest.waive();

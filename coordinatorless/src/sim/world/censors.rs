@@ -379,6 +379,11 @@ fn electors_that_have_backed_a_discarded_end_reclaim_the_run_and_end_it() {
     world.reclaim(&FRIENDS, Some(1));
     world.pass(ABSENCE_SECS - 200);
     assert!(world.tip(0).reclaims() == 1 && is_end_open(&world));
+    // The end is overdue, but those that wait for the release stay.
+    assert_eq!(
+        [0, 1, 2, 3].map(|peer| world.may_stop(peer)),
+        [false, false, false, true]
+    );
     world.pass(300);
     assert!(world.tip(0).has_ended_for_good(&world.config));
     // The first signers have signed, so a contract can follow.
