@@ -37,6 +37,8 @@ pub(in crate::protocol) struct Attendance {
     overdue_since: Option<Micros>,
     /// The last time at which this process has refused to back the open statement, if it still does.
     withheld_at: Option<Micros>,
+    /// The time at which it has stopped refusing.
+    released_at: Option<Micros>,
     /// This peer's last proposal of a lapse, and its time.
     proposed: Option<(Round, Micros)>,
 }
@@ -100,7 +102,24 @@ impl State {
                 "this peer does not sign the open statement, which would hand the contracts to a small group. Payouts through contracts may wait; compare `murmur payout` with the other members"
             );
         }
+        if !withholds && self.attendance.withheld_at.is_some() {
+            self.attendance.released_at = Some(ctx.now);
+        }
         self.attendance.withheld_at = withholds.then_some(ctx.now);
+        self.keep_logbook(logbook);
+    }
+
+    /// Takes a new order to reclaim as the user's consent to give up an end, if this process has warned of a conflict.
+    pub(in crate::protocol) fn consent_to_release(&mut self) {
+        let mut logbook = self.ctx.logbook.clone();
+        if self.attendance.withheld_at.is_some() {
+            logbook.locks.note_reclaim_order();
+        }
+        if logbook != self.ctx.logbook {
+            tracing::warn!(
+                "this peer will give up the last points that it has backed, once the run is reclaimed and it has run for one allowed absence with that conflict. Keep it running"
+            );
+        }
         self.keep_logbook(logbook);
     }
 
@@ -235,6 +254,7 @@ impl State {
         let wait = micros(ctx.chain.waiting_rounds(&ctx.config) as f64 * ctx.settings.timing.collect_secs);
         now >= overdue + FAREWELL
             && (self.attendance.has_trained || now >= attends + wait)
+            && self.attendance.released_at.is_none_or(|at| now >= at + wait)
             && !self.amendments.expects_enactment(ctx, now)
     }
 }

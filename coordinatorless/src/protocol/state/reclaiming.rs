@@ -57,17 +57,17 @@ impl Reclaiming {
 impl State {
     /// Takes an order of this peer's user.
     pub(in crate::protocol) fn on_own_mandate(&mut self, order: Mandate) {
-        let mut logbook = self.ctx.logbook.clone();
         if order.leader.is_some() {
             // A repetition does not show that the user has seen a later warning.
             if self.reclaiming.order.replace((order, self.ctx.now)).is_none() {
-                logbook.locks.note_reclaim_order();
+                self.consent_to_release();
             }
         } else {
+            let mut logbook = self.ctx.logbook.clone();
             logbook.waive_exclusion(self.ctx.time_of_day());
             self.protest.waive();
+            self.keep_logbook(logbook);
         }
-        self.keep_logbook(logbook);
     }
 
     pub(in crate::protocol) fn on_mandate(&mut self, message: &Signed) {

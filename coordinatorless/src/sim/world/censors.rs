@@ -384,7 +384,16 @@ fn electors_that_have_backed_a_discarded_end_reclaim_the_run_and_end_it() {
         [0, 1, 2, 3].map(|peer| world.may_stop(peer)),
         [false, false, false, true]
     );
-    world.pass(300);
+    let released_by = world.now + 300 * SECOND;
+    let backs_other_end = |world: &World, peer: usize| {
+        let locks = &world.peers[peer].disk.logbook.locks;
+        locks.backs_other_end(&world.tip(peer), &world.config)
+    };
+    for peer in FRIENDS {
+        world.run_until(|world| !backs_other_end(world, peer));
+        assert!(world.now < released_by && !world.may_stop(peer), "{peer}");
+    }
+    world.pass(200);
     assert!(world.tip(0).has_ended_for_good(&world.config));
     // The first signers have signed, so a contract can follow.
     let signatures = world.records(0).flat_map(|one| one.record.contributions.clone());
