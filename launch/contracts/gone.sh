@@ -56,6 +56,14 @@ checked=$(murmur payout check "$old")
 store "$old" "$PART_ROUND" 0
 [[ "$(murmur payout check "$old")" == *"before its refund"* ]] || fail "check does not advise to bring the last statements"
 send payout state "$old"
+# A statement between the crashes may have too few signatures, and the contract then takes it a week later.
+weeks=0
+while [[ "$(murmur payout check "$old")" == *"before its refund"* ]]; do
+  "$cast" rpc evm_increaseTime $((7 * 24 * 3600)) >/dev/null
+  "$cast" rpc evm_mine >/dev/null
+  send payout state "$old"
+  ((++weeks <= 3)) || fail "the contract does not take the last statements"
+done
 send payout claim "$old" --all
 [[ "$(balance "$old")" != "$MONEY" ]] || fail "nobody was paid for the statements of the first signers"
 checked=$(murmur payout check "$old" --json)
