@@ -94,6 +94,9 @@ else
   eventually awaits 0
   pass_rounds 16
   (($(final_points) > before)) || fail "no points became final after the lapse"
+  # The friends may have left a statement with more than half of the signatures, which the contract takes after a week.
+  "$cast" rpc evm_increaseTime $((7 * 86400)) >/dev/null
+  "$cast" rpc evm_mine >/dev/null
   collect
   (($(paid) <= before)) || fail "the contract has obeyed the last member"
   "$cast" rpc evm_increaseTime $((4 * 7 * 86400)) >/dev/null
