@@ -11,7 +11,7 @@ source "$root/.ci/machine.sh"
 source "$root/.ci/rust_tests.sh"
 
 # The commits of the releases whose peers must train with today's, by protocol.
-readonly RELEASES=([16]=f6cd1576 [17]=a5a3c5a7 [18]=835deb3d)
+readonly RELEASES=([16]=f6cd1576 [17]=a5a3c5a7 [18]=835deb3d [19]=85fb829a)
 # The oldest and the newest PyTorch with which the book says that capturing works.
 readonly CAPTURING_TORCH=(2.8.0 2.16.0)
 
