@@ -4,7 +4,7 @@
 //! version of its own, which stays the same, so members can update their programs one by one.
 
 /// The newest protocol whose rules this program knows, and gives to new runs. A release raises it by one at most.
-pub const PROTOCOL: u16 = 19;
+pub const PROTOCOL: u16 = 20;
 /// The oldest protocol whose runs and tickets this program continues. [`crate::released`] reads older runs.
 pub const OLDEST_PROTOCOL: u16 = 15;
 

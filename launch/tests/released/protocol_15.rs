@@ -268,7 +268,8 @@ fn a_run_file_that_today_would_be_written_otherwise_keeps_its_bytes_and_its_id()
         fs::rename(home.join("first").join(part), home.join("a").join(part)).unwrap();
     }
     let written = fs::read_to_string(home.join("first/run.toml")).unwrap();
-    assert!(written.starts_with("protocol = 19\n") && written.contains("rule = \"agreement\"\n"));
+    let first_line = format!("protocol = {}\n", coordinatorless::config::PROTOCOL);
+    assert!(written.starts_with(&first_line) && written.contains("rule = \"agreement\"\n"));
     let text = format!("# another release\n{}", written.replace("speed_every = 64\n", ""));
     fs::write(home.join("a/run.toml"), &text).unwrap();
     let a = up(home, "a", &["join"]);

@@ -86,11 +86,12 @@ fn a_member_objects_a_pause_holds_and_a_later_peer_gets_the_restored_model() {
     wait(home, "a", &["round>=2"]);
     let ticket = || String::from_utf8(murmur(home, &["ticket", "--dir", "a"]).stdout).unwrap();
     let ask = ["propose", "--dir", "a", "--reason", "a test"];
+    let next_protocol = format!("protocol={}", coordinatorless::config::PROTOCOL + 1);
     for (args, words) in [
         (&["--set", "training.optimizer.lr=0.001"][..], "--yes"),
         (&["--yes", "--set", "training.optimizer.lr=7"], "at most 1"),
         (&["--yes", "--set", "training.seq_len=64"], "successor"),
-        (&["--yes", "--set", "protocol=20"], "install a release"),
+        (&["--yes", "--set", &next_protocol], "install a release"),
         (&["--yes", "--restore", "1"], "multiple of 1000"),
         (&["--yes"], "changes nothing"),
     ] {

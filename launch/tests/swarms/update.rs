@@ -155,6 +155,12 @@ fn released_program(protocol: u16) -> String {
 #[test]
 #[ignore = "nightly, needs release"]
 fn peers_of_the_last_release_and_of_today_audit_each_other_across_an_amendment() {
+    audit_each_other(19);
+}
+
+#[test]
+#[ignore = "nightly, needs release"]
+fn peers_of_protocol_18_and_of_today_audit_each_other_across_an_amendment() {
     audit_each_other(18);
 }
 
