@@ -245,7 +245,7 @@ impl Scenario {
 
     /// The configuration of the run. Every peer that does not join later is one of the first members (the genesis),
     /// with weight (voting power) 1.
-    pub(super) fn config(&self) -> RunConfig {
+    pub(super) fn config(&self, protocol: u16) -> RunConfig {
         let joiners: Vec<usize> = self
             .faults
             .iter()
@@ -256,7 +256,7 @@ impl Scenario {
         let mut genesis: Vec<GenesisMember> = founders.map(|peer| founder(&self.keys(peer))).collect();
         genesis.sort();
         RunConfig {
-            protocol: OLDEST_PROTOCOL,
+            protocol,
             name: "sim".into(),
             nonce: self.seed.to_string(),
             data: DataConfig {

@@ -10,9 +10,9 @@ const MAX_RUNS: usize = 200;
 /// Returns a shorter scenario in which the same invariant fails, with its report; `None` if no invariant fails in
 /// `scenario`.
 pub fn shrink_under(conditions: &Conditions, scenario: &Scenario) -> Option<(Scenario, Report)> {
-    let run = |scenario: &Scenario| measure(conditions, scenario).report;
+    let play = |scenario: &Scenario| measure(conditions, scenario).report;
     let mut best = scenario.expanded();
-    let mut report = run(&best);
+    let mut report = play(&best);
     let broken = report.violations.first()?.invariant;
     let mut tries = 0;
     let mut try_it = |candidate: Scenario, best: &mut Scenario, report: &mut Report| {
@@ -20,7 +20,7 @@ pub fn shrink_under(conditions: &Conditions, scenario: &Scenario) -> Option<(Sce
         if tries > MAX_RUNS || candidate.check().is_err() {
             return false;
         }
-        let found = run(&candidate);
+        let found = play(&candidate);
         let same = found.violations.iter().any(|violation| violation.invariant == broken);
         if same {
             (*best, *report) = (candidate, found);

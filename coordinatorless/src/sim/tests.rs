@@ -1,5 +1,8 @@
+//! The tests play the newest protocol. A test of an older rule names its protocol, and says why.
+
 #![allow(clippy::unwrap_used)]
 use super::*;
+use crate::config::PROTOCOL;
 
 mod absence;
 mod bench;
@@ -26,6 +29,40 @@ mod speeds;
 mod spreading;
 mod steering;
 
+/// The conditions of a new run with electors.
+pub(super) fn today() -> Conditions {
+    Conditions {
+        protocol: PROTOCOL,
+        ..Conditions::default()
+    }
+}
+
+/// The conditions of a new run among friends, in which those that are present decide.
+fn among_friends() -> Conditions {
+    Conditions {
+        absence_secs: Some(0),
+        ..today()
+    }
+}
+
+/// Reads the text of a scenario, with the newest protocol in place of its own.
+fn read(text: &str) -> (Conditions, Scenario) {
+    read_under(PROTOCOL, text)
+}
+
+fn read_under(protocol: u16, text: &str) -> (Conditions, Scenario) {
+    let mut file: toml::Table = text.parse().unwrap();
+    file.insert("protocol".into(), i64::from(protocol).into());
+    let conditions = Conditions::take(&mut file).unwrap();
+    (conditions, Scenario::from_toml(&file.to_string()).unwrap())
+}
+
+/// Reads a file of the folder `scenarios`, with the newest protocol in place of its own.
+fn read_file(name: &str) -> (Conditions, Scenario) {
+    let path = format!("{}/scenarios/{name}.toml", env!("CARGO_MANIFEST_DIR"));
+    read(&std::fs::read_to_string(path).unwrap())
+}
+
 fn fault(at_secs: f64, peers: &[usize], kind: FaultKind) -> Fault {
     Fault {
         at_secs,
@@ -37,7 +74,7 @@ fn fault(at_secs: f64, peers: &[usize], kind: FaultKind) -> Fault {
 
 #[track_caller]
 fn holds(scenario: Scenario) -> Report {
-    let report = run(&scenario);
+    let report = measure(&today(), &scenario).report;
     assert!(report.ok, "{}: {:#?}", scenario.name, report.violations);
     report
 }
@@ -60,12 +97,13 @@ fn one_peer_alone_finishes_its_run() {
 #[test]
 fn the_only_member_stays_although_it_cannot_train() {
     // Its work never counts, so the report has violations.
-    let (_, _, records) = run_and_save(&Scenario {
+    let scenario = Scenario {
         peers: 1,
         rounds: 60,
         batch_secs: 1e6,
         ..Scenario::default()
-    });
+    };
+    let records = measure(&today(), &scenario).records;
     assert_eq!(records.len(), 60);
     for decided in records {
         assert!(decided.record.contributions.is_empty() && decided.record.changes.is_empty());

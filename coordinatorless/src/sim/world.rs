@@ -334,7 +334,7 @@ pub(super) struct World {
 impl World {
     #[cfg(test)]
     pub fn new(scenario: &Scenario) -> Self {
-        Self::under(&Conditions::default(), scenario)
+        Self::under(&super::tests::today(), scenario)
     }
 
     pub fn under(conditions: &Conditions, scenario: &Scenario) -> Self {
@@ -366,9 +366,8 @@ impl World {
             .scale
             .and_then(|scale| Some((SCALE.to_owned(), toml::Value::try_from(scale).ok()?)));
         let mut config = RunConfig {
-            protocol: conditions.protocol,
             training: end.into_iter().chain(steering).chain(scale).collect(),
-            ..scenario.config()
+            ..scenario.config(conditions.protocol)
         };
         if Rules::of(conditions.protocol).scales_records() {
             // This setting limits the number of members.

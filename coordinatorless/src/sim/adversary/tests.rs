@@ -5,10 +5,11 @@ use super::*;
 use crate::chain::beacon::VrfKeys;
 use crate::chain::branches::{fork_share, verify_next};
 use crate::chain::members::MemberStatus;
-use crate::config::VerificationConfig;
+use crate::config::{PROTOCOL, VerificationConfig};
 use crate::protocol::Setup;
+use crate::sim::tests::today;
 use crate::sim::world::World;
-use crate::sim::{Fault, FaultKind, Link, Report, Scenario, run};
+use crate::sim::{Fault, FaultKind, Link, Report, Scenario, measure};
 
 /// Seven peers of equal weight (voting power). The last two, just under a third, are the usual liars.
 fn seven(seed: u64, liars: Vec<Liars>) -> Scenario {
@@ -25,7 +26,7 @@ fn seven(seed: u64, liars: Vec<Liars>) -> Scenario {
 
 #[track_caller]
 fn holds(scenario: &Scenario) -> Report {
-    let report = run(scenario);
+    let report = measure(&today(), scenario).report;
     assert!(
         report.ok,
         "{}: {:#?} after {} s",
@@ -588,7 +589,7 @@ fn ten_ids_of_one_machine_weigh_no_more_than_one() {
 /// Calls `look` with a liar in a run of seven peers that has just begun, to test parts of an attack alone.
 fn at_genesis<T>(look: impl FnOnce(&mut LiarContext<'_>, &[Keys]) -> T) -> T {
     let scenario = seven(1, Vec::new());
-    let config = Arc::new(scenario.config());
+    let config = Arc::new(scenario.config(PROTOCOL));
     let keys: Vec<Keys> = (0..7).map(|peer| scenario.keys(peer)).collect();
     let chain = ChainState::genesis(&config);
     let proposer = chain.voters().proposer(Round(1), 0);

@@ -73,7 +73,7 @@ impl Launch {
             vesting_rounds: 1500,
             ..Scenario::default()
         };
-        let (founder, mut config) = (scenario.keys(0), scenario.config());
+        let (founder, mut config) = (scenario.keys(0), scenario.config(PROTOCOL));
         let inviters = vec![founder.id().to_string()];
         let (is_open, quota) = (crowd.is_open, config.membership.max_quota as i64);
         config.training = toml::toml! { scale.member_batches = quota };
@@ -82,7 +82,7 @@ impl Launch {
                 .training
                 .extend(toml::toml! { steering = { open = true, inviters = inviters } });
         }
-        (config.protocol, config.verification.verdict_rounds) = (PROTOCOL, 10);
+        config.verification.verdict_rounds = 10;
         (config.storage.max_contribution_bytes, config.rewards.nominal_round_secs) = (1 << 20, 600);
         let chain = ChainState::genesis(&config);
 

@@ -14,7 +14,7 @@ use crate::chain::branches::{branch_base, verify_next};
 use crate::chain::forks::{Parting, StoredChain, find_fork};
 use crate::chain::late_sample::Sampling;
 use crate::chain::{signatures, trace_proof};
-use crate::config::RunConfig;
+use crate::config::{PROTOCOL, RunConfig};
 use crate::notice::Notice;
 use crate::protocol::event::{Effect, EncodedUpdate, Event, Timer};
 use crate::protocol::step::Input;
@@ -90,7 +90,7 @@ impl StoredChain for Disk<'_> {
 
 impl Bench {
     pub fn new(scenario: Scenario) -> Self {
-        let config = scenario.config();
+        let config = scenario.config(PROTOCOL);
         Self::of(scenario, config, SECOND / 2)
     }
 

@@ -1,13 +1,13 @@
 //! Open runs that sum by slice (R43).
 
-use super::slices::{Played, read, refusal};
+use super::slices::{Played, refusal};
 use super::*;
 use crate::chain::border::countersignatures_entry;
 use crate::chain::sums::countersignatures::{Countersignature, Opinion};
 use crate::types::*;
 
 fn with_liars(protocol: u16, kind: SliceLie, peers: &[usize]) -> Played {
-    let (mut conditions, scenario) = read("slices/open");
+    let (mut conditions, scenario) = read_file("slices/open");
     let peers = peers.to_vec();
     conditions.protocol = protocol;
     conditions.slices.as_mut().unwrap().liars = vec![SliceLiars { kind, peers }];
@@ -29,8 +29,9 @@ fn countersigners(played: &Played, peer: usize) -> Vec<Option<PeerId>> {
 #[test]
 fn the_wrong_sums_of_one_stranger_never_count_and_no_slice_is_lost() {
     for kind in [SliceLie::WrongSum, SliceLie::WithheldInputs] {
+        // Protocol 17 has no countersignatures, and shows that the lie would count without them.
         assert_ne!(countersigners(&with_liars(17, kind, &[10]), 10), [], "{kind:?}");
-        let played = with_liars(18, kind, &[10]);
+        let played = with_liars(PROTOCOL, kind, &[10]);
         let leads =
             |seats: crate::chain::sums::seats::Seats| (0..12).any(|at| seats.rank(at, &played.id(10)) == Some(0));
         assert!(
@@ -46,7 +47,7 @@ fn the_wrong_sums_of_one_stranger_never_count_and_no_slice_is_lost() {
 
 #[test]
 fn a_wrong_sum_bans_its_countersigner_in_the_same_record() {
-    let (conditions, scenario) = read("slices/open");
+    let (conditions, scenario) = read_file("slices/open");
     let played = Played::new(&conditions, &Scenario { rounds: 60, ..scenario });
     let is_out = |state: &crate::chain::ChainState, peer| {
         state
@@ -70,14 +71,15 @@ fn other_lies_cost_an_open_run_few_slices() {
         PartialAuthor,
         TwoCommits,
     ] {
-        let sums = with_liars(18, kind, &[9, 10]).sums();
+        let sums = with_liars(PROTOCOL, kind, &[9, 10]).sums();
         assert!(sums[20..30].iter().sum::<usize>() >= 108, "{kind:?}: {sums:?}");
     }
 }
 
 #[test]
 fn a_record_needs_exactly_the_countersignatures_of_its_strangers_sums() {
-    for protocol in [18, 19] {
+    // Protocol 18 has no electorate, whose entries stand in the same records.
+    for protocol in [18, PROTOCOL] {
         check_countersignatures_of(protocol);
     }
 }

@@ -12,7 +12,7 @@ use std::sync::Mutex;
 
 use super::scenarios::affordable;
 use super::*;
-use crate::config::{OLDEST_PROTOCOL, PROTOCOL};
+use crate::config::OLDEST_PROTOCOL;
 
 const SCENARIOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios");
 /// Scenarios with more peers run with one seed only.
@@ -94,7 +94,7 @@ fn run_all(protocol: u16) -> Digests {
     digests.into_inner().unwrap()
 }
 
-fn read(text: &str) -> Digests {
+fn parse(text: &str) -> Digests {
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     lines
         .map(|line| {
@@ -119,7 +119,7 @@ fn write(digests: &Digests) -> String {
 
 /// Checks that every scenario of a release decides the records that it decided in this release.
 fn assert_released_records(path: &str, found: &Digests) {
-    let released = read(&fs::read_to_string(path).unwrap());
+    let released = parse(&fs::read_to_string(path).unwrap());
     let differs: Vec<_> = released
         .iter()
         .filter(|(key, (records, _))| found.get(key).is_none_or(|(found, _)| found != records))
@@ -151,7 +151,7 @@ fn assert_on_file(protocol: u16) {
     if std::env::var_os(RENEW).is_some() {
         fs::write(&path, write(&found)).unwrap();
     }
-    let expected = read(&fs::read_to_string(&path).unwrap());
+    let expected = parse(&fs::read_to_string(&path).unwrap());
     let names: std::collections::BTreeSet<_> = expected.keys().chain(found.keys()).collect();
     let differs = names.into_iter().filter_map(|key| {
         let what = match (expected.get(key), found.get(key)) {

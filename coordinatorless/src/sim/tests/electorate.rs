@@ -3,13 +3,9 @@
 use super::*;
 use crate::chain::ChainState;
 use crate::chain::branches::verify_next;
-use crate::config::PROTOCOL;
 
 fn play_under(protocol: u16, text: &str) -> (Measured, ChainState) {
-    let mut file: toml::Table = text.parse().unwrap();
-    file.insert("protocol".into(), i64::from(protocol).into());
-    let conditions = Conditions::take(&mut file).unwrap();
-    let scenario = Scenario::from_toml(&file.to_string()).unwrap();
+    let (conditions, scenario) = read_under(protocol, text);
     let run = measure(&conditions, &scenario);
     let mut chain = ChainState::genesis(&run.config);
     for decided in &run.records {

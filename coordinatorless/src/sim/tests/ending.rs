@@ -5,7 +5,7 @@ use crate::chain::beacon::VrfKeys;
 use crate::chain::branches::verify_next;
 use crate::chain::ending::Phase;
 use crate::chain::{ChainState, Draft};
-use crate::config::{PROTOCOL, QuorumLoss, TimingConfig};
+use crate::config::{QuorumLoss, TimingConfig};
 use crate::protocol::event::{Effect, Event};
 use crate::protocol::{Setup, State};
 use crate::sim::world::World;
@@ -17,9 +17,8 @@ const ROUND_TOKENS: u32 = 60 * 1024;
 
 pub(super) fn ending_after(rounds: u32) -> Conditions {
     Conditions {
-        protocol: PROTOCOL,
         end_tokens: Some(rounds * ROUND_TOKENS),
-        ..Conditions::default()
+        ..today()
     }
 }
 
@@ -268,9 +267,7 @@ fn a_restart_during_the_last_audits_costs_no_points() {
 
 #[track_caller]
 fn storms_hold(liars: usize, seeds: u64) {
-    let mut file: toml::Table = include_str!("../../../scenarios/end/storm.toml").parse().unwrap();
-    let conditions = Conditions::take(&mut file).unwrap();
-    let mut scenario = Scenario::from_toml(&file.to_string()).unwrap();
+    let (conditions, mut scenario) = read_file("end/storm");
     scenario.chaos.as_mut().unwrap().liars = liars;
     if liars > 0 {
         scenario.membership.on_quorum_loss = QuorumLoss::Halt;
@@ -361,7 +358,7 @@ fn signers_that_have_vanished_delay_the_end_by_four_rounds() {
     for (gone, are_kept) in [(3, true), (4, false)] {
         let (mut conditions, mut scenario) = (ending_after(30), audited(7, 1));
         // An electorate would wait for them.
-        conditions.protocol = 18;
+        conditions.absence_secs = Some(0);
         let leave = |peer: usize| fault(5.0 + 15.0 * peer as f64, &[6 - peer], FaultKind::Crash);
         scenario.faults = (0..gone).map(leave).collect();
         let world = simulated(&conditions, &scenario);

@@ -4,17 +4,7 @@ use super::bench::Bench;
 use super::*;
 use crate::chain::ChainState;
 use crate::chain::branches::verify_next;
-use crate::config::PROTOCOL;
 use crate::types::*;
-
-fn read(name: &str) -> (Conditions, Scenario) {
-    let path = format!("{}/scenarios/friends/{name}.toml", env!("CARGO_MANIFEST_DIR"));
-    let mut file: toml::Table = std::fs::read_to_string(path).unwrap().parse().unwrap();
-    (
-        Conditions::take(&mut file).unwrap(),
-        Scenario::from_toml(&file.to_string()).unwrap(),
-    )
-}
 
 /// The first peer's states, by round.
 fn states(conditions: &Conditions, scenario: &Scenario) -> Vec<ChainState> {
@@ -33,7 +23,7 @@ fn states(conditions: &Conditions, scenario: &Scenario) -> Vec<ChainState> {
 
 fn hold_the_targets(seeds: u64) {
     for name in ["slow_newcomers", "orphans", "one_break"] {
-        let (conditions, scenario) = read(name);
+        let (conditions, scenario) = read_file(&format!("friends/{name}"));
         let failed = run_seeds_under(&conditions, &scenario, seeds).failed;
         assert!(
             failed.is_none(),
@@ -42,7 +32,7 @@ fn hold_the_targets(seeds: u64) {
         );
     }
     for seed in 0..seeds {
-        let (mut conditions, scenario) = read("withheld_text");
+        let (mut conditions, scenario) = read_file("friends/withheld_text");
         for spared in [vec![4], vec![]] {
             conditions.steering.as_mut().unwrap().spared = spared;
             let states = states(
@@ -70,10 +60,11 @@ fn votes_follow_work_and_all_work_is_paid_with_200_seeds() {
     hold_the_targets(200);
 }
 
+/// Shows that the scenarios can fail.
 #[test]
 fn protocol_16_misses_these_targets() {
     let old = |name| {
-        let (conditions, scenario) = read(name);
+        let (conditions, scenario) = read_file(&format!("friends/{name}"));
         (
             Conditions {
                 protocol: 16,
@@ -112,11 +103,7 @@ fn a_member_that_helps_three_hours_each_evening_for_a_month_keeps_its_points() {
         vesting_rounds: 1500,
         ..Scenario::default()
     };
-    let conditions = Conditions {
-        protocol: PROTOCOL,
-        ..Conditions::default()
-    };
-    let last = states(&conditions, &scenario).pop().unwrap();
+    let last = states(&today(), &scenario).pop().unwrap();
     let account = last.ledger.get(&scenario.keys(3).id()).unwrap();
     println!(
         "{} rounds, {} final points, {} unpaid",
@@ -131,10 +118,7 @@ fn a_member_that_helps_three_hours_each_evening_for_a_month_keeps_its_points() {
 #[test]
 fn a_server_stays_a_member_delays_no_round_and_begins_no_branch() {
     let scenario = Scenario::default();
-    let config = RunConfig {
-        protocol: PROTOCOL,
-        ..scenario.config()
-    };
+    let config = scenario.config(PROTOCOL);
     let mut bench = Bench::of(scenario, config, SECOND);
     bench.peers[3].state = bench.peers[3].state.take().map(|state| state.serving_only(true));
     assert!(

@@ -1,8 +1,8 @@
 //! Members that leave in the middle of a round of ten minutes, in a run whose records are final after 64 rounds (R30).
 
-use super::super::{Conditions, FaultKind, Scenario, run_under};
+use super::super::{FaultKind, Scenario, measure};
 use super::bench::Bench;
-use super::fault;
+use super::{among_friends, fault};
 use crate::chain::ChainState;
 use crate::config::{PROTOCOL, RunConfig};
 use crate::protocol::event::Event;
@@ -17,8 +17,7 @@ pub(super) fn weighted(seed: u64, weights: &[u32]) -> (Scenario, RunConfig) {
         peers: weights.len(),
         ..Scenario::default()
     };
-    let mut config = scenario.config();
-    config.protocol = PROTOCOL;
+    let mut config = scenario.config(PROTOCOL);
     for (peer, weight) in weights.iter().enumerate() {
         let id = scenario.keys(peer).id();
         config.genesis.iter_mut().find(|one| one.id == id).unwrap().weight = *weight;
@@ -29,7 +28,7 @@ pub(super) fn weighted(seed: u64, weights: &[u32]) -> (Scenario, RunConfig) {
 /// Such a run with long rounds and without an electorate, some seconds after it began.
 fn bench(seed: u64, weights: &[u32]) -> Bench {
     let (scenario, mut config) = weighted(seed, weights);
-    config.protocol = 18;
+    config.training = toml::toml! { steering.absence_secs = 0 };
     with_long_rounds(scenario, config)
 }
 
@@ -179,11 +178,6 @@ fn nobody_waits_if_all_leave_or_the_others_are_gone() {
 
 #[test]
 fn hand_overs_over_lossy_links_break_no_promise() {
-    let conditions = Conditions {
-        protocol: PROTOCOL,
-        absence_secs: Some(0),
-        ..Conditions::default()
-    };
     for seed in 0..4 {
         let mut scenario = Scenario {
             seed,
@@ -193,8 +187,9 @@ fn hand_overs_over_lossy_links_break_no_promise() {
             ..Scenario::default()
         };
         scenario.link.loss = 0.1;
-        let (report, config, records) = run_under(&conditions, &scenario);
-        assert!(report.ok, "{:#?}", report.violations);
+        let run = measure(&among_friends(), &scenario);
+        assert!(run.report.ok, "{:#?}", run.report.violations);
+        let (config, records) = (run.config, run.records);
         let next = |state: ChainState, one: &std::sync::Arc<CertifiedRecord>| {
             state.apply(&config, &one.record, scenario.scheme()).unwrap().0
         };

@@ -7,7 +7,9 @@ use crate::wire::{Canonical, MAX_RECORD};
 
 #[track_caller]
 fn records(conditions: &Conditions, scenario: &Scenario) -> Vec<Arc<CertifiedRecord>> {
-    let (report, _, mut records) = run_under(conditions, scenario);
+    let Measured {
+        report, mut records, ..
+    } = measure(conditions, scenario);
     assert!(report.ok, "{:#?}", report.violations);
     records.truncate(scenario.rounds as usize);
     records
@@ -21,7 +23,7 @@ fn newcomers_whose_commits_would_not_fit_stay_outside() {
     (lines.up_mbit, lines.down_mbit) = (1000.0, 1000.0);
     scenario.faults = vec![fault(0.01, &(4..16).collect::<Vec<_>>(), FaultKind::Join)];
     scenario.limit_secs = 30.0;
-    let (_, _, records) = run_under(&conditions, &scenario);
+    let records = measure(&conditions, &scenario).records;
     assert!(records.iter().all(|one| one.record.to_canonical().len() < MAX_RECORD));
     assert_eq!(records.iter().map(|one| one.record.contributions.len()).max(), Some(8));
 }

@@ -1,17 +1,10 @@
 //! Runs whose peers share slow lines: the deadline follows the exchange, and liars cannot move it.
 
 use super::*;
-use crate::config::PROTOCOL;
 use crate::types::Record;
 
-fn home() -> (Conditions, Scenario) {
-    let mut file: toml::Table = include_str!("../../../scenarios/lines/home.toml").parse().unwrap();
-    let conditions = Conditions::take(&mut file).unwrap();
-    (conditions, Scenario::from_toml(&file.to_string()).unwrap())
-}
-
 fn with_lines(change: impl FnOnce(&mut Lines)) -> (Conditions, Scenario) {
-    let (mut conditions, scenario) = home();
+    let (mut conditions, scenario) = read_file("lines/home");
     change(conditions.lines.as_mut().unwrap());
     (conditions, scenario)
 }
@@ -19,7 +12,7 @@ fn with_lines(change: impl FnOnce(&mut Lines)) -> (Conditions, Scenario) {
 /// Returns the records, and the mean seconds of a round.
 #[track_caller]
 fn records(conditions: &Conditions, scenario: &Scenario) -> (Vec<Record>, f64) {
-    let (report, _, records) = run_under(conditions, scenario);
+    let Measured { report, records, .. } = measure(conditions, scenario);
     assert!(report.ok, "{:#?}", report.violations);
     let records: Vec<Record> = records.iter().map(|one| one.record.clone()).collect();
     let secs = report.virtual_secs / records.len() as f64;
@@ -30,6 +23,7 @@ fn counted(records: &[Record]) -> Vec<usize> {
     records.iter().map(|record| record.contributions.len()).collect()
 }
 
+/// Protocol 15 has a fixed deadline, and shows that these lines are too slow for one.
 #[test]
 fn with_a_fixed_deadline_all_contributions_are_late_together() {
     let (mut conditions, scenario) = with_lines(|lines| lines.up_mbit = 60.0);
@@ -52,7 +46,7 @@ fn all_members_count_from_the_first_round_however_long_the_exchange_takes() {
 
 #[test]
 fn training_time_and_uploads_are_measured() {
-    let (conditions, scenario) = home();
+    let (conditions, scenario) = read_file("lines/home");
     let usage = measure(&conditions, &scenario).lines.unwrap();
     let round_secs = 60.0 + 7.0 * 51.0 * 8.0 / 20.0 + 8.0 * 0.45;
     for (found, expected) in [
@@ -64,7 +58,7 @@ fn training_time_and_uploads_are_measured() {
     ] {
         assert!((found / expected - 1.0).abs() < 0.07, "{usage:?}");
     }
-    assert_eq!(measure(&Conditions::default(), &Scenario::default()).lines, None);
+    assert_eq!(measure(&today(), &Scenario::default()).lines, None);
 }
 
 #[test]
@@ -146,7 +140,8 @@ fn without_a_quorum_the_others_regroup_as_soon_as_with_a_fixed_deadline() {
     let (conditions, mut scenario) = with_lines(|lines| lines.contribution_bytes = 1_000_000);
     (scenario.peers, scenario.rounds) = (4, 1);
     scenario.faults = vec![fault(10.0, &[2, 3], FaultKind::Crash)];
-    let [fixed, moving] = [15, 16].map(|protocol| {
+    // Protocol 15 has a fixed deadline.
+    let [fixed, moving] = [15, PROTOCOL].map(|protocol| {
         let (records, secs) = records(
             &Conditions {
                 protocol,
@@ -164,14 +159,16 @@ fn without_a_quorum_the_others_regroup_as_soon_as_with_a_fixed_deadline() {
 fn a_large_proposal_is_not_repeated_faster_than_a_line_sends_it() {
     let (conditions, mut scenario) = with_lines(|lines| (lines.up_mbit, lines.contribution_bytes) = (5.0, 1000));
     (scenario.peers, scenario.rounds, scenario.timing.train_secs) = (64, 1, 2.0);
-    let [each_second, paced] = [15, 16].map(|protocol| {
-        let (report, ..) = run_under(
+    // Protocol 15 repeats a proposal every second.
+    let [each_second, paced] = [15, PROTOCOL].map(|protocol| {
+        let report = measure(
             &Conditions {
                 protocol,
                 ..conditions.clone()
             },
             &scenario,
-        );
+        )
+        .report;
         assert!(report.ok, "{:#?}", report.violations);
         report.kinds_per_peer_round["proposal"]
     });
@@ -181,23 +178,12 @@ fn a_large_proposal_is_not_repeated_faster_than_a_line_sends_it() {
 #[test]
 fn faults_break_no_promise_when_the_deadline_moves() {
     let conditions = Conditions {
-        open: false,
-        private: false,
-        sampled: false,
-        end_tokens: None,
-        steering: None,
-        scale: None,
-        slices: None,
-        machines: None,
-        protocol: PROTOCOL,
-        wait_secs: None,
-        absence_secs: None,
-        absences: None,
         lines: Some(Lines {
             contribution_bytes: 1_500_000,
             apply_secs: 0.05,
             ..Lines::default()
         }),
+        ..today()
     };
     let storms = [
         include_str!("../../../scenarios/storm.toml"),
@@ -224,7 +210,7 @@ fn faults_break_no_promise_when_the_deadline_moves() {
 
 #[test]
 fn conditions_read_back_and_wrong_ones_are_refused() {
-    let (conditions, scenario) = home();
+    let (conditions, scenario) = read_file("lines/home");
     let mut file: toml::Table = conditions.to_toml(&scenario).unwrap().parse().unwrap();
     assert_eq!(Conditions::take(&mut file).unwrap(), conditions);
     assert_eq!(Scenario::from_toml(&file.to_string()).unwrap().peers, 8);

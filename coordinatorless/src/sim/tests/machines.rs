@@ -3,15 +3,14 @@
 use super::*;
 
 pub(super) fn play(text: &str) -> Measured {
-    let mut file: toml::Table = text.parse().unwrap();
-    let conditions = Conditions::take(&mut file).unwrap();
-    measure(&conditions, &Scenario::from_toml(&file.to_string()).unwrap())
+    let (conditions, scenario) = read(text);
+    measure(&conditions, &scenario)
 }
 
 /// The tokens of four honest peers that always have more batches than time.
 fn tokens(audit_permille: u32, machines: &str) -> f64 {
     let run = play(&format!(
-        "protocol = 17\nrounds = 40\nmembership.round_batches = 400\nverification.audit_permille = {audit_permille}\n{machines}"
+        "rounds = 40\nmembership.round_batches = 400\nverification.audit_permille = {audit_permille}\n{machines}"
     ));
     let work = run.records.iter().take(40).flat_map(|one| &one.record.contributions);
     work.map(|one| one.commit.tokens as f64).sum()

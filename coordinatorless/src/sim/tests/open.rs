@@ -51,27 +51,30 @@ fn an_open_run_goes_on_without_its_founder() {
 #[test]
 fn strangers_without_votes_wait_for_a_founder_that_has_crashed() {
     let regroups = |protocol: u16| {
-        let run = play(&format!(
-            "protocol = {protocol}\nopen = true\npeers = 3\nrounds = 40\nlimit_secs = 2000\nverification.verdict_rounds = 60\n\
-             faults = [{{ at_secs = 0.5, peers = [1, 2], kind = \"join\" }}, \
-             {{ at_secs = 80.0, peers = [0], kind = \"crash\" }}, {{ at_secs = 400.0, peers = [0], kind = \"restart\" }}]",
-        ));
+        let (conditions, scenario) = read_under(
+            protocol,
+            "open = true\npeers = 3\nrounds = 40\nlimit_secs = 2000\nverification.verdict_rounds = 60\n\
+             faults = [{ at_secs = 0.5, peers = [1, 2], kind = \"join\" }, \
+             { at_secs = 80.0, peers = [0], kind = \"crash\" }, { at_secs = 400.0, peers = [0], kind = \"restart\" }]",
+        );
+        let run = measure(&conditions, &scenario);
         assert!(run.report.ok, "{:?}", run.report.violations);
         run.report.kinds_per_peer_round.contains_key("regroup")
     };
-    assert_eq!([17, 18].map(regroups), [true, false]);
+    // Protocol 17 waits for nobody.
+    assert_eq!([17, PROTOCOL].map(regroups), [true, false]);
 }
 
 #[test]
 fn keys_that_only_ask_to_join_get_no_place() {
-    let run = play("protocol = 17\nopen = true\nrounds = 12\nliars = [{ kind = \"join_flooder\", peers = [3] }]");
+    let run = play("open = true\nrounds = 12\nliars = [{ kind = \"join_flooder\", peers = [3] }]");
     assert!(states(&run).iter().all(|state| state.agreed.members.len() == 4));
 }
 
 #[test]
 fn an_amendment_opens_a_run_and_trusts_those_that_have_worked() {
     let run = play(
-        "protocol = 17\npeers = 4\nrounds = 30\nfaults = [{ at_secs = 40.0, peers = [3], kind = \"join\" }]\n\
+        "peers = 4\nrounds = 30\nfaults = [{ at_secs = 40.0, peers = [3], kind = \"join\" }]\n\
          [steering]\nstewards = 1\namendments = [{ at_secs = 10.0, stewards = 1, set = { \"training.steering.open\" = true } }]",
     );
     let states = states(&run);
@@ -171,7 +174,7 @@ fn hoarded_matches_and_endless_requests_gain_little() {
 #[test]
 fn a_stranger_is_tested_when_it_asks_and_returns_without_a_test() {
     let run = play(
-        "protocol = 18\nopen = true\npeers = 4\nrounds = 130\nfaults = [{ at_secs = 20.0, peers = [3], kind = \"join\" }, \
+        "open = true\npeers = 4\nrounds = 130\nfaults = [{ at_secs = 20.0, peers = [3], kind = \"join\" }, \
          { at_secs = 60.0, peers = [3], kind = \"leave\" }, { at_secs = 260.0, peers = [3], kind = \"restart\" }]",
     );
     let states = states(&run);

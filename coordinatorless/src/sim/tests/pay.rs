@@ -5,14 +5,7 @@ use rand_chacha::ChaCha12Rng;
 
 use super::*;
 use crate::chain::ledger::Account;
-use crate::config::PROTOCOL;
 use crate::sim::adversary::{LiarKind, Liars};
-
-fn read(text: &str) -> (Conditions, Scenario) {
-    let mut file: toml::Table = text.parse().unwrap();
-    let conditions = Conditions::take(&mut file).unwrap();
-    (conditions, Scenario::from_toml(&file.to_string()).unwrap())
-}
 
 /// Plays a scenario, and returns the last account of a peer.
 fn account_of(peer: usize, conditions: &Conditions, scenario: &Scenario) -> Option<Account> {
@@ -31,11 +24,14 @@ fn kept_by_evenings(protocol: u16, sampled: bool, days: u32, seed: u64) -> f64 {
     // A round of two seconds stands for one of ten minutes. The days are short, since nothing happens in them.
     const ROUND_SECS: f64 = 2.0;
     const DAY_SECS: f64 = 40.0 * ROUND_SECS;
-    let (conditions, scenario) = read(&format!(
-        "protocol = {protocol}\nopen = true\nsampled = {sampled}\nseed = {seed}\nlimit_secs = 1e5\nvesting_rounds = 1500\n\
+    let (conditions, scenario) = read_under(
+        protocol,
+        &format!(
+            "open = true\nsampled = {sampled}\nseed = {seed}\nlimit_secs = 1e5\nvesting_rounds = 1500\n\
          timing.train_secs = 1.6\ntiming.collect_secs = 2.2\nverification.audit_permille = 100\nverification.verdict_rounds = 10\n\
          scale.member_batches = 16\n[machines]"
-    ));
+        ),
+    );
     let mut rng = ChaCha12Rng::seed_from_u64(seed);
     let evening = |day: u32| {
         let begins = 20.0 + DAY_SECS * f64::from(day);
@@ -79,7 +75,7 @@ fn a_stranger_keeps_the_points_of_its_evenings_with_10_seeds() {
 
 #[test]
 fn strangers_that_come_late_to_a_slow_founder_are_paid() {
-    let (conditions, scenario) = read(include_str!("../../../scenarios/open/late_strangers.toml"));
+    let (conditions, scenario) = read_file("open/late_strangers");
     let failure = |protocol| {
         let conditions = Conditions {
             protocol,
@@ -97,10 +93,13 @@ fn strangers_that_come_late_to_a_slow_founder_are_paid() {
 fn paid_to_dodger(kind: LiarKind, protocol: u16, open: bool, seeds: u64) -> f64 {
     let (mut paid, mut claimed) = (0, 0);
     for seed in 1..=seeds {
-        let (conditions, scenario) = read(&format!(
-            "protocol = {protocol}\nopen = {open}\nsampled = true\nseed = {seed}\npeers = 6\nrounds = 600\nlimit_secs = 1e5\n\
+        let (conditions, scenario) = read_under(
+            protocol,
+            &format!(
+                "open = {open}\nsampled = true\nseed = {seed}\npeers = 6\nrounds = 600\nlimit_secs = 1e5\n\
              vesting_rounds = 100\nverification.audit_permille = 200\nfaults = [{{ at_secs = 1.0, peers = [5], kind = \"join\" }}]"
-        ));
+            ),
+        );
         let liars = vec![Liars { kind, peers: vec![5] }];
         if let Some(account) = account_of(5, &conditions, &Scenario { liars, ..scenario }) {
             paid += account.vested;
@@ -138,10 +137,11 @@ fn dodging_does_not_pay_with_6_seeds() {
 #[test]
 fn an_auditor_that_takes_a_break_is_paid_for_the_audits_that_it_has_done() {
     let audits = |protocol, comes_back: bool| {
-        let (conditions, mut scenario) = read(&format!(
-            "protocol = {protocol}\nrounds = 24\nverification.audit_permille = 1000\nverification.verdict_rounds = 20\n\
-             faults = [{{ at_secs = 15.0, peers = [3], kind = \"leave\" }}]"
-        ));
+        let (conditions, mut scenario) = read_under(
+            protocol,
+            "rounds = 24\nverification.audit_permille = 1000\nverification.verdict_rounds = 20\n\
+             faults = [{ at_secs = 15.0, peers = [3], kind = \"leave\" }]",
+        );
         (scenario.faults).extend(comes_back.then(|| fault(23.0, &[3], FaultKind::Restart)));
         let mut world = world::World::under(&conditions, &scenario);
         world.run();
@@ -157,10 +157,11 @@ fn an_auditor_that_takes_a_break_is_paid_for_the_audits_that_it_has_done() {
 #[test]
 fn a_stranger_counts_although_it_is_much_slower_than_members_that_finish_early() {
     let rounds = |protocol| {
-        let (conditions, scenario) = read(&format!(
-            "protocol = {protocol}\nopen = true\nrounds = 40\nbatch_secs = 0.02\nspeeds = [1.0, 1.0, 1.0, 0.1]\n\
-             scale.member_batches = 16\nfaults = [{{ at_secs = 1.0, peers = [3], kind = \"join\" }}]"
-        ));
+        let (conditions, scenario) = read_under(
+            protocol,
+            "open = true\nrounds = 40\nbatch_secs = 0.02\nspeeds = [1.0, 1.0, 1.0, 0.1]\n\
+             scale.member_batches = 16\nfaults = [{ at_secs = 1.0, peers = [3], kind = \"join\" }]",
+        );
         account_of(3, &conditions, &scenario).map_or(0, |account| account.rounds)
     };
     let (before, now) = (rounds(17), rounds(PROTOCOL));

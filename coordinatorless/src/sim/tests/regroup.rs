@@ -214,12 +214,7 @@ fn a_new_branch_recovers_a_record_that_voters_were_locked_on() {
 
 #[test]
 fn a_recovered_record_does_not_list_its_contributions_twice() {
-    let scenario = Scenario::default();
-    let config = crate::config::RunConfig {
-        protocol: crate::config::PROTOCOL,
-        ..scenario.config()
-    };
-    let mut bench = Bench::of(scenario, config, SECOND / 2);
+    let mut bench = Bench::new(Scenario::default());
     assert!(bench.until(60, |bench| all(bench, 2)));
     bench.lost = |_, _, message| is_vote(message, VoteKind::Precommit);
     bench.until(5, |_| false);

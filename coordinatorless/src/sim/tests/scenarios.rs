@@ -1,7 +1,6 @@
 //! The shipped scenarios: with random seeds, with random faults, and with bugs that they must find.
 
 use super::*;
-use crate::config::{OLDEST_PROTOCOL, PROTOCOL};
 use crate::sim::world::World;
 use crate::types::{PeerId, Round};
 
@@ -53,12 +52,13 @@ pub(super) fn affordable(text: &str) -> Scenario {
     }
 }
 
+/// The conditions of new runs, with electors and without.
+fn both_kinds() -> [Conditions; 2] {
+    [today(), among_friends()]
+}
+
 #[track_caller]
-fn all_hold(protocol: u16, scenario: &Scenario, seeds: u64) {
-    let conditions = &Conditions {
-        protocol,
-        ..Conditions::default()
-    };
+fn all_hold(conditions: &Conditions, scenario: &Scenario, seeds: u64) {
     let Seeds { passed, failed, .. } = run_seeds_under(conditions, scenario, seeds);
     if let Some(report) = failed {
         let short = shrink_under(
@@ -89,17 +89,17 @@ fn each_scenario_keeps_every_promise_with_five_random_seeds() {
         let seed = since.as_nanos() as u64 >> 8;
         println!("{}: seeds {seed} to {}", scenario.name, seed + 4);
         let scenario = Scenario { seed, ..scenario };
-        for protocol in [OLDEST_PROTOCOL, PROTOCOL] {
-            all_hold(protocol, &scenario, 5);
+        for conditions in both_kinds() {
+            all_hold(&conditions, &scenario, 5);
         }
     }
 }
 
 #[test]
 fn forty_storms_break_no_promise() {
-    for protocol in [OLDEST_PROTOCOL, PROTOCOL] {
+    for conditions in both_kinds() {
         all_hold(
-            protocol,
+            &conditions,
             &Scenario::from_toml(include_str!("../../../scenarios/storm.toml")).unwrap(),
             40,
         );
@@ -108,9 +108,9 @@ fn forty_storms_break_no_promise() {
 
 #[test]
 fn thirty_storms_of_liars_break_no_promise() {
-    for protocol in [OLDEST_PROTOCOL, PROTOCOL] {
+    for conditions in both_kinds() {
         all_hold(
-            protocol,
+            &conditions,
             &Scenario::from_toml(include_str!("../../../scenarios/storm_of_liars.toml")).unwrap(),
             30,
         );
@@ -119,16 +119,9 @@ fn thirty_storms_of_liars_break_no_promise() {
 
 #[test]
 fn clocks_that_jump_by_hours_cause_no_evictions_and_no_regroup() {
-    [OLDEST_PROTOCOL, PROTOCOL].into_iter().for_each(assert_clocks_may_jump);
-}
-
-fn assert_clocks_may_jump(protocol: u16) {
-    let conditions = Conditions {
-        protocol,
-        ..Conditions::default()
-    };
+    let conditions = today();
     let scenario = Scenario::from_toml(include_str!("../../../scenarios/clocks.toml")).unwrap();
-    all_hold(protocol, &scenario, 20);
+    all_hold(&conditions, &scenario, 20);
     for seed in 1..=5 {
         let scenario = Scenario {
             seed,
@@ -225,12 +218,12 @@ fn shrinking_removes_faults_that_do_not_matter() {
         },
         ..Scenario::default()
     };
-    let (short, report) = shrink(&scenario).unwrap();
+    let (short, report) = shrink_under(&today(), &scenario).unwrap();
     assert_eq!(report.violations[0].invariant, "progress");
     assert_eq!(short.faults.len(), 1, "{:?}", short.faults);
     assert_eq!(short.faults[0].kind, FaultKind::Partition);
     let again = Scenario::from_toml(&short.to_toml().unwrap()).unwrap();
-    assert_eq!(run(&again).digest, report.digest);
+    assert_eq!(measure(&today(), &again).report.digest, report.digest);
 }
 
 /// Each scenario must find each bug in at least one of this many seeds.
@@ -256,14 +249,18 @@ fn each_scenario_catches_each_planted_bug() {
             };
             plant(Some(bug));
             let found = (0..COURSES).find_map(|at| {
-                let report = run(&course(at));
+                let report = measure(&today(), &course(at)).report;
                 report.violations.first().map(|violation| violation.invariant)
             });
             plant(None);
             println!("{:10} {bug:20?} {}", scenario.name, found.unwrap_or("MISSED"));
             missed.extend(found.is_none().then(|| (scenario.name.clone(), bug)));
         }
-        assert!(run(&scenario).ok, "{} without any bug", scenario.name);
+        assert!(
+            measure(&today(), &scenario).report.ok,
+            "{} without any bug",
+            scenario.name
+        );
     }
     assert_eq!(missed, []);
 }
@@ -288,7 +285,7 @@ fn all_members_of_a_large_run_notice_a_crash_within_five_seconds() {
             },
             ..Scenario::default()
         };
-        let report = run(&scenario);
+        let report = measure(&today(), &scenario).report;
         assert!(report.ok, "{:?}", report.violations);
         let noticed = report.crash_noticed_secs.unwrap();
         assert!((2.0..=5.0).contains(&noticed), "{peers} peers: {noticed} s");

@@ -10,13 +10,6 @@ use crate::chain::sums::sum_audits::{MAX_ACCUSATIONS, Report as SumReport, Signe
 use crate::types::*;
 use crate::wire::Scheme;
 
-pub(super) fn read(name: &str) -> (Conditions, Scenario) {
-    let path = format!("{}/scenarios/{name}.toml", env!("CARGO_MANIFEST_DIR"));
-    let mut file: toml::Table = std::fs::read_to_string(path).unwrap().parse().unwrap();
-    let conditions = Conditions::take(&mut file).unwrap();
-    (conditions, Scenario::from_toml(&file.to_string()).unwrap())
-}
-
 /// A finished run, with the state before each of its records, and after the last.
 pub(super) struct Played {
     pub scenario: Scenario,
@@ -42,7 +35,7 @@ impl Played {
 
     #[track_caller]
     pub fn of(name: &str) -> Self {
-        let (conditions, scenario) = read(name);
+        let (conditions, scenario) = read_file(name);
         Self::new(&conditions, &scenario)
     }
 
@@ -75,7 +68,7 @@ impl Played {
 }
 
 fn with_liars(kind: SliceLie) -> Played {
-    let (mut conditions, scenario) = read("slices/lying_summers");
+    let (mut conditions, scenario) = read_file("slices/lying_summers");
     let peers = vec![7, 8, 9];
     conditions.slices.as_mut().unwrap().liars = vec![SliceLiars { kind, peers }];
     Played::new(&conditions, &scenario)
@@ -99,7 +92,7 @@ fn other_summers_take_over_and_a_slice_without_any_stays() {
     };
     assert_eq!([1, 2, 5].map(rank), [Some(0), Some(1), Some(1)]);
     assert!(played.sums().iter().all(|sums| *sums >= 4), "{:?}", played.sums());
-    let (mut conditions, scenario) = read("slices/summers_vanish");
+    let (mut conditions, scenario) = read_file("slices/summers_vanish");
     let vanish = &mut conditions.slices.as_mut().unwrap().vanish;
     vanish.retain(|one| one.round == 8);
     vanish[0].secs = 60;
@@ -118,7 +111,7 @@ fn wrong_sums_and_false_accusations_end_in_a_ban() {
 
 #[test]
 fn a_summer_that_hides_its_inputs_loses_its_weight_and_gets_a_strike() {
-    let (conditions, scenario) = read("slices/lying_summers");
+    let (conditions, scenario) = read_file("slices/lying_summers");
     let played = Played::new(&conditions, &Scenario { rounds: 16, ..scenario });
     let (last, id) = (played.states.last().unwrap(), played.id(8));
     assert!(last.member(&id).unwrap().weightless_until > Round(0) && last.ledger.get(&id).unwrap().strikes > 0);
@@ -127,7 +120,7 @@ fn a_summer_that_hides_its_inputs_loses_its_weight_and_gets_a_strike() {
 
 #[test]
 fn many_summers_that_hide_their_inputs_lose_their_seats_before_their_weight() {
-    let (conditions, scenario) = read("slices/hidden_inputs");
+    let (conditions, scenario) = read_file("slices/hidden_inputs");
     let played = Played::new(&conditions, &Scenario { rounds: 12, ..scenario });
     let last = played.states.last().unwrap();
     let seats = last.summers(&played.run.config);
@@ -161,7 +154,7 @@ fn a_member_with_two_commits_is_not_paid_and_a_restart_signs_no_second_one() {
     assert!(played.is_banned(9) && played.states.last().unwrap().ledger.get(&played.id(9)).unwrap().unpaid > 0);
     played.assert_unharmed();
     // The peer restarts after its commit, while the round waits for a slow member.
-    let (mut conditions, mut scenario) = read("slices/partial_authors");
+    let (mut conditions, mut scenario) = read_file("slices/partial_authors");
     conditions.slices = None;
     (
         scenario.rounds,
@@ -203,7 +196,7 @@ fn slices_follow_the_members_through_a_regroup() {
 
 #[test]
 fn a_branch_carries_the_sums_of_a_recovered_record() {
-    let (conditions, mut scenario) = read("slices/shrinking");
+    let (conditions, mut scenario) = read_file("slices/shrinking");
     (scenario.rounds, scenario.link.jitter_ms) = (5, 20.0);
     scenario.faults.truncate(1);
     let recovers = |step: u32| {
@@ -218,7 +211,7 @@ fn a_branch_carries_the_sums_of_a_recovered_record() {
 
 #[test]
 fn storms_amendments_and_the_end_break_no_promise() {
-    let (storm, _) = read("slices/storm");
+    let (storm, _) = read_file("slices/storm");
     for name in [
         "slices/storm",
         "storm_of_liars",
@@ -226,8 +219,8 @@ fn storms_amendments_and_the_end_break_no_promise() {
         "steering/diverged",
         "steering/storm",
     ] {
-        let (mut conditions, scenario) = read(name);
-        (conditions.protocol, conditions.scale) = (storm.protocol, storm.scale);
+        let (mut conditions, scenario) = read_file(name);
+        conditions.scale = storm.scale;
         conditions.scale.as_mut().unwrap().slices_from = 1;
         let Seeds { failed, .. } = run_seeds_under(&conditions, &scenario, 3);
         assert_eq!(failed.map(|report| (name, report.seed, report.violations)), None);
@@ -244,7 +237,7 @@ pub(super) fn refusal(played: &Played, at: usize, changes: impl IntoIterator<Ite
 
 #[test]
 fn a_record_with_false_sums_or_reports_is_refused() {
-    let (mut conditions, scenario) = read("slices/lying_summers");
+    let (mut conditions, scenario) = read_file("slices/lying_summers");
     conditions.slices = None;
     let played = Played::new(&conditions, &Scenario { rounds: 2, ..scenario });
     let (record, run) = (&played.run.records[1].record, played.run.config.id());

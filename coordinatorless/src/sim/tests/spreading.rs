@@ -2,16 +2,6 @@
 
 use super::*;
 
-fn read(text: &str) -> (Conditions, Scenario) {
-    let mut file: toml::Table = text.parse().unwrap();
-    let conditions = Conditions::take(&mut file).unwrap();
-    (conditions, Scenario::from_toml(&file.to_string()).unwrap())
-}
-
-fn home_lines() -> (Conditions, Scenario) {
-    read(include_str!("../../../scenarios/lines/home_lines.toml"))
-}
-
 #[track_caller]
 fn usage(conditions: &Conditions, scenario: &Scenario) -> LineUsage {
     let measured = measure(conditions, scenario);
@@ -29,7 +19,7 @@ fn ideal_secs(conditions: &Conditions, scenario: &Scenario) -> f64 {
 
 #[test]
 fn slow_lines_hold_nobody_up_and_nobody_uploads_much_more_than_the_mean() {
-    let (conditions, scenario) = home_lines();
+    let (conditions, scenario) = read_file("lines/home_lines");
     for seed in 1..=3 {
         let usage = usage(
             &conditions,
@@ -50,8 +40,8 @@ fn slow_lines_hold_nobody_up_and_nobody_uploads_much_more_than_the_mean() {
 
 #[test]
 fn a_run_shrinks_to_five_members_and_grows_again() {
-    let (conditions, scenario) = read(include_str!("../../../scenarios/lines/shrinking.toml"));
-    let (report, _, records) = run_under(&conditions, &scenario);
+    let (conditions, scenario) = read_file("lines/shrinking");
+    let Measured { report, records, .. } = measure(&conditions, &scenario);
     assert!(report.ok, "{:#?}", report.violations);
     let counted: Vec<usize> = records.iter().map(|one| one.record.contributions.len()).collect();
     let mut rest = counted.iter();
@@ -63,7 +53,7 @@ fn a_run_shrinks_to_five_members_and_grows_again() {
 
 #[test]
 fn neighbours_that_offer_and_never_serve_cost_little() {
-    let (mut conditions, mut scenario) = home_lines();
+    let (mut conditions, mut scenario) = read_file("lines/home_lines");
     conditions.lines.as_mut().unwrap().rates.clear();
     let ideal = ideal_secs(&conditions, &scenario);
     scenario.liars = vec![Liars {
@@ -79,7 +69,7 @@ fn neighbours_that_offer_and_never_serve_cost_little() {
 #[test]
 #[ignore = "nightly"]
 fn members_without_a_vote_fetch_before_the_decision_and_upload_their_share() {
-    let (mut conditions, mut scenario) = home_lines();
+    let (mut conditions, mut scenario) = read_file("lines/home_lines");
     let lines = conditions.lines.as_mut().unwrap();
     (lines.rates, lines.contribution_bytes, lines.apply_secs) = (Vec::new(), 1_000_000, 0.0);
     (lines.up_mbit, lines.down_mbit) = (200.0, 1000.0);

@@ -8,13 +8,6 @@ use crate::fault_injection::{Bug, plant};
 use crate::types::*;
 use crate::wire::Keys;
 
-fn read(name: &str) -> (Conditions, Scenario) {
-    let path = format!("{}/scenarios/steering/{name}.toml", env!("CARGO_MANIFEST_DIR"));
-    let mut file: toml::Table = std::fs::read_to_string(path).unwrap().parse().unwrap();
-    let conditions = Conditions::take(&mut file).unwrap();
-    (conditions, Scenario::from_toml(&file.to_string()).unwrap())
-}
-
 /// A simulated run: its settings, and each record of the first peer with the state before it.
 struct Run {
     scenario: Scenario,
@@ -26,9 +19,24 @@ struct Run {
 impl Run {
     #[track_caller]
     fn of(name: &str) -> Self {
-        let (conditions, scenario) = read(name);
-        let (report, config, records) = run_under(&conditions, &scenario);
-        assert!(report.ok && !report.beyond_model, "{name}: {:#?}", report.violations);
+        let (conditions, scenario) = read_file(&format!("steering/{name}"));
+        Self::under(&conditions, scenario)
+    }
+
+    #[track_caller]
+    fn under(conditions: &Conditions, scenario: Scenario) -> Self {
+        let Measured {
+            report,
+            config,
+            records,
+            ..
+        } = measure(conditions, &scenario);
+        assert!(
+            report.ok && !report.beyond_model,
+            "{}: {:#?}",
+            scenario.name,
+            report.violations
+        );
         let (mut last, mut steps) = (ChainState::genesis(&config), Vec::new());
         for decided in records {
             let (next, _) = verify_next(&last, &config, &decided, scenario.scheme()).unwrap();
@@ -65,7 +73,7 @@ impl Run {
 #[test]
 fn storms_and_liars_keep_no_amendment_from_passing() {
     for name in ["storm", "storm_of_liars", "dispute"] {
-        let (conditions, scenario) = read(name);
+        let (conditions, scenario) = read_file(&format!("steering/{name}"));
         let seeds = run_seeds_under(&conditions, &scenario, 4);
         assert!(seeds.failed.is_none(), "{name}: {:#?}", seeds.failed);
     }
@@ -73,19 +81,19 @@ fn storms_and_liars_keep_no_amendment_from_passing() {
 
 #[test]
 fn the_simulator_finds_audits_with_later_settings_and_accumulators_that_outlive_a_rollback() {
-    let (conditions, mut scenario) = read("storm");
+    let (conditions, mut scenario) = read_file("steering/storm");
     (scenario.chaos, scenario.verification.audit_permille) = (None, 1000);
     for (bug, words) in [
         (Bug::AuditWithCurrentSettings, "settings of the audited round"),
         (Bug::KeepAccumulators, "empty accumulators"),
     ] {
         plant(Some(bug));
-        let (report, ..) = run_under(&conditions, &scenario);
+        let report = measure(&conditions, &scenario).report;
         plant(None);
         let broken: Vec<_> = report.violations.iter().map(|one| one.invariant).collect();
         assert!(broken.iter().any(|name| name.contains(words)), "{bug:?}: {broken:?}");
     }
-    assert!(run_under(&conditions, &scenario).0.ok);
+    assert!(measure(&conditions, &scenario).report.ok);
 }
 
 #[test]
@@ -178,7 +186,7 @@ fn a_minority_alone_can_repair_training_but_cannot_take_the_run() {
         ("training.steering.paused", "true".to_owned()),
         ("training.end_tokens", "1".to_owned()),
         ("verification.max_distance", "0.4".to_owned()),
-        ("protocol", "17".to_owned()),
+        ("protocol", (PROTOCOL + 1).to_string()),
     ] {
         assert!(check(key, value).is_some_and(|why| why.contains("minority")), "{key}");
     }
@@ -201,11 +209,18 @@ fn an_amendment_ends_a_paused_run_and_none_passes_once_the_points_are_final() {
 
 #[test]
 fn a_program_that_lacks_the_new_protocol_stops_without_a_regroup_and_comes_back() {
-    let run = Run::of("upgrade");
-    assert_eq!((run.last.protocol(&run.config), run.last.agreed.branch), (17, 0));
-    let straggler = run.scenario.keys(7).id();
-    let works = |at: usize| run.steps[at].1.work().any(|one| one.member == straggler);
-    assert!(!works(run.amended()[0] + 1));
+    // Protocol 16 is the first with amendments.
+    for next in 17..=PROTOCOL {
+        let (mut conditions, scenario) = read_file("steering/upgrade");
+        conditions.protocol = next - 1;
+        let upgrade = &mut conditions.steering.as_mut().unwrap().amendments[0];
+        upgrade.set.insert("protocol".into(), i64::from(next).into());
+        let run = Run::under(&conditions, scenario);
+        assert_eq!((run.last.protocol(&run.config), run.last.agreed.branch), (next, 0));
+        let straggler = run.scenario.keys(7).id();
+        let works = |at: usize| run.steps[at].1.work().any(|one| one.member == straggler);
+        assert!(!works(run.amended()[0] + 1), "protocol {next}");
+    }
 }
 
 #[test]
@@ -243,7 +258,7 @@ fn a_record_passes_no_amendment_with_few_forged_or_replayed_ballots() {
         ("timing.train_secs", "-1".to_owned(), "timing.train_secs"),
         ("timing.train_secs", "\"soon\"".to_owned(), "train_secs"),
         ("timing.train_secs", String::new(), "needs a value"),
-        ("protocol", "18".to_owned(), "does not follow"),
+        ("protocol", (PROTOCOL + 2).to_string(), "does not follow"),
         ("training.steering.paused", "1".to_owned(), "expected a boolean"),
         ("training.steering.barred", format!("{everybody:?}"), "all voters"),
     ] {
