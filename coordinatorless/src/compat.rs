@@ -269,4 +269,17 @@ pub mod sim {
         let measured = measure(conditions, scenario);
         (measured.report, measured.config, measured.records)
     }
+
+    #[test]
+    fn the_adapters_play_the_oldest_protocol() {
+        let scenario = Scenario {
+            rounds: 3,
+            ..Scenario::default()
+        };
+        let (report, config, records) = run_and_save(&scenario);
+        assert_eq!((config.protocol, records.len()), (crate::config::OLDEST_PROTOCOL, 3));
+        assert_eq!(run(&scenario).digest, report.digest);
+        assert_eq!(run_seeds(&scenario, 2).passed, 2);
+        assert!(shrink(&scenario).is_none());
+    }
 }
