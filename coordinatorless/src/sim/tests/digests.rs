@@ -3,9 +3,10 @@
 //! what peers do changes at least the second.
 //!
 //! `scenarios/released` holds the digests of records that each release has computed. They are never renewed: members
-//! of running runs have signed records under these rules.
+//! of running runs have signed records under these rules. The gate plays each scenario's first seed under those protocols,
+//! and the nightly run plays all seeds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -24,6 +25,13 @@ const RENEW: &str = "MURMUR_RENEW_DIGESTS";
 
 /// Digests of records and messages, by scenario file and seed.
 type Digests = BTreeMap<(String, u64), (String, String)>;
+
+/// The seeds of each scenario that a test plays.
+#[derive(Clone, Copy, PartialEq)]
+enum Sample {
+    FirstSeed,
+    AllSeeds,
+}
 
 /// Returns the scenario files in a folder and below it.
 fn files_in(folder: &Path) -> Vec<PathBuf> {
@@ -54,9 +62,9 @@ fn shipped(protocol: u16) -> Vec<(String, Conditions, Scenario)> {
 }
 
 /// Returns the number of seeds for a scenario, from its own on.
-fn seeds(protocol: u16, scenario: &Scenario) -> u64 {
+fn seeds(protocol: u16, sample: Sample, scenario: &Scenario) -> u64 {
     match protocol {
-        _ if scenario.peers > LARGE => 1,
+        _ if sample == Sample::FirstSeed || scenario.peers > LARGE => 1,
         OLDEST_PROTOCOL => 5,
         _ if scenario.rounds > 200 => 1,
         _ => 2,
@@ -64,11 +72,11 @@ fn seeds(protocol: u16, scenario: &Scenario) -> u64 {
 }
 
 /// Runs all scenarios, on all cores. Each must keep every promise, except the takeovers, which show how a run is lost.
-fn run_all(protocol: u16) -> Digests {
+fn run_all(protocol: u16, sample: Sample) -> Digests {
     let all = shipped(protocol);
     let jobs = all
         .iter()
-        .flat_map(|one| (0..seeds(protocol, &one.2)).map(move |at| (one, at)));
+        .flat_map(|one| (0..seeds(protocol, sample, &one.2)).map(move |at| (one, at)));
     let (jobs, digests) = (Mutex::new(jobs), Mutex::new(Digests::new()));
     let worker = || {
         while let Some(((name, conditions, scenario), at)) = { jobs.lock().unwrap().next() } {
@@ -94,9 +102,11 @@ fn run_all(protocol: u16) -> Digests {
     digests.into_inner().unwrap()
 }
 
-fn parse(text: &str) -> Digests {
+/// Reads the digests of the sampled seeds from a file.
+fn on_file(path: &str, sample: Sample) -> Digests {
+    let text = fs::read_to_string(path).unwrap();
     let lines = text.lines().filter(|line| !line.starts_with('#'));
-    lines
+    let mut digests: Digests = lines
         .map(|line| {
             let words: Vec<&str> = line.split_whitespace().collect();
             let [name, seed, records, messages] = words[..] else {
@@ -105,7 +115,12 @@ fn parse(text: &str) -> Digests {
             let digests = (records.to_owned(), messages.to_owned());
             ((name.to_owned(), seed.parse().unwrap()), digests)
         })
-        .collect()
+        .collect();
+    if sample == Sample::FirstSeed {
+        let mut names = BTreeSet::new();
+        digests.retain(|(name, _), _| names.insert(name.clone()));
+    }
+    digests
 }
 
 fn write(digests: &Digests) -> String {
@@ -118,8 +133,8 @@ fn write(digests: &Digests) -> String {
 }
 
 /// Checks that every scenario of a release decides the records that it decided in this release.
-fn assert_released_records(path: &str, found: &Digests) {
-    let released = parse(&fs::read_to_string(path).unwrap());
+fn assert_released_records(path: &str, sample: Sample, found: &Digests) {
+    let released = on_file(path, sample);
     let differs: Vec<_> = released
         .iter()
         .filter(|(key, (records, _))| found.get(key).is_none_or(|(found, _)| found != records))
@@ -133,26 +148,34 @@ fn assert_released_records(path: &str, found: &Digests) {
 
 #[test]
 fn earlier_protocols_have_the_digests_on_file() {
-    (OLDEST_PROTOCOL..PROTOCOL).for_each(assert_on_file);
+    (OLDEST_PROTOCOL..PROTOCOL).for_each(|protocol| assert_on_file(protocol, Sample::FirstSeed));
+}
+
+#[test]
+#[ignore = "nightly"]
+fn earlier_protocols_have_the_digests_on_file_with_all_seeds() {
+    (OLDEST_PROTOCOL..PROTOCOL).for_each(|protocol| assert_on_file(protocol, Sample::AllSeeds));
 }
 
 #[test]
 fn the_newest_protocol_has_the_digests_on_file() {
-    assert_on_file(PROTOCOL);
+    assert_on_file(PROTOCOL, Sample::AllSeeds);
 }
 
-fn assert_on_file(protocol: u16) {
+fn assert_on_file(protocol: u16, sample: Sample) {
+    let renews = std::env::var_os(RENEW).is_some();
+    let sample = if renews { Sample::AllSeeds } else { sample };
     let [path, released] =
         ["digests", "released"].map(|folder| format!("{SCENARIOS}/{folder}/protocol-{protocol}.txt"));
-    let found = run_all(protocol);
+    let found = run_all(protocol, sample);
     if protocol < PROTOCOL || Path::new(&released).exists() {
-        assert_released_records(&released, &found);
+        assert_released_records(&released, sample, &found);
     }
-    if std::env::var_os(RENEW).is_some() {
+    if renews {
         fs::write(&path, write(&found)).unwrap();
     }
-    let expected = parse(&fs::read_to_string(&path).unwrap());
-    let names: std::collections::BTreeSet<_> = expected.keys().chain(found.keys()).collect();
+    let expected = on_file(&path, sample);
+    let names: BTreeSet<_> = expected.keys().chain(found.keys()).collect();
     let differs = names.into_iter().filter_map(|key| {
         let what = match (expected.get(key), found.get(key)) {
             (one, other) if one == other => return None,
