@@ -18,6 +18,12 @@ readonly CAPTURING_TORCH=(2.8.0 2.16.0)
 # once NAME ARGS...: one command of murmur-lab.
 once() { step "$1" in_root "$lab" "${@:2}"; }
 
+# twice NAME ARGS... --protocol N: a simulation without its last option, and then with it.
+twice() {
+  once "${@:1:$#-2}"
+  once "$1-${!#}" "${@:2}"
+}
+
 # tests_with NAME VARIABLE=VALUE ARGS...: runs `cargo test ARGS` with a variable that makes these tests longer.
 tests_with() { if is_wanted "$1"; then count_tests "$1" 1 env "$2" cargo test "${WORKSPACE[@]}" "${@:3}"; fi; }
 
@@ -131,40 +137,46 @@ nightly_tests() {
   step "scores of lm-evaluation-harness" compare_with_peers test_harness.py
 }
 
+# upgrade_from PROTOCOL: plays the vote for the next protocol.
+upgrade_from() {
+  sed "s/^set = { protocol = .*/set = { protocol = $(($1 + 1)) }/" "$root/coordinatorless/scenarios/steering/upgrade.toml" >"$logs/upgrade.toml"
+  "$lab" sim "$logs/upgrade.toml" --seeds 1000 --protocol "$1"
+}
+
+# Plays each scenario under the protocol that its file names, and under that of new runs.
 nightly_simulations() {
   local scenario newest protocol
   newest=$(sed -n 's/^pub const PROTOCOL: u16 = \(.*\);$/\1/p' "$root/coordinatorless/src/config/protocol.rs")
   for scenario in smoke churn partition regroup byzantine restart clocks; do
-    once "$scenario" sim "coordinatorless/scenarios/$scenario.toml" --seeds 100
-    once "$scenario-$newest" sim "coordinatorless/scenarios/$scenario.toml" --seeds 100 --protocol "$newest"
+    twice "$scenario" sim "coordinatorless/scenarios/$scenario.toml" --seeds 100 --protocol "$newest"
   done
-  # Accidents of whole computers and networks, under the oldest rules and under those of new runs.
+  # Accidents of whole computers and networks.
   for scenario in twins evening long_cut moved; do
-    once "$scenario" sim "coordinatorless/scenarios/$scenario.toml" --seeds 1000
-    once "$scenario-$newest" sim "coordinatorless/scenarios/$scenario.toml" --seeds 1000 --protocol "$newest"
+    twice "$scenario" sim "coordinatorless/scenarios/$scenario.toml" --seeds 1000 --protocol "$newest"
   done
-  for scenario in storm storm_of_liars partition dispute diverged pause stolen_key end upgrade batch; do
-    once "steering-$scenario" sim "coordinatorless/scenarios/steering/$scenario.toml" --seeds 1000
+  for scenario in storm storm_of_liars partition dispute diverged pause stolen_key end batch; do
+    twice "steering-$scenario" sim "coordinatorless/scenarios/steering/$scenario.toml" --seeds 1000 --protocol "$newest"
   done
+  for protocol in $(seq 16 $((newest - 1))); do step "steering-upgrade-$protocol" upgrade_from "$protocol"; done
   for scenario in home_lines shrinking; do
-    once "$scenario" sim "coordinatorless/scenarios/lines/$scenario.toml" --seeds 1000
+    twice "$scenario" sim "coordinatorless/scenarios/lines/$scenario.toml" --seeds 1000 --protocol "$newest"
   done
   for scenario in home_lines summers_vanish lying_summers choosy_summers partial_authors shrinking storm; do
-    once "slices-$scenario" sim "coordinatorless/scenarios/slices/$scenario.toml" --seeds 1000
+    twice "slices-$scenario" sim "coordinatorless/scenarios/slices/$scenario.toml" --seeds 1000 --protocol "$newest"
   done
-  once slices-billion_disputes sim coordinatorless/scenarios/slices/billion_disputes.toml --rounds 22 --seeds 4
+  twice slices-billion_disputes sim coordinatorless/scenarios/slices/billion_disputes.toml --rounds 22 --seeds 4 --protocol "$newest"
   for scenario in billion_liars hidden_inputs; do
-    once "slices-$scenario" sim "coordinatorless/scenarios/slices/$scenario.toml" --seeds 4
+    twice "slices-$scenario" sim "coordinatorless/scenarios/slices/$scenario.toml" --seeds 4 --protocol "$newest"
   done
   for scenario in day_one founder_dies; do
-    once "open-$scenario" sim "coordinatorless/scenarios/open/$scenario.toml" --seeds 200
+    twice "open-$scenario" sim "coordinatorless/scenarios/open/$scenario.toml" --seeds 200 --protocol "$newest"
   done
   once crowds crowds --seeds 200
   once crowds-fifth crowds --cards 32
+  for scenario in friends private open; do
+    twice "absences-$scenario" sim "coordinatorless/scenarios/absences/$scenario.toml" --seeds 1000 --protocol "$newest"
+  done
   once storm sim coordinatorless/scenarios/storm.toml --seeds 10000
-  once absences-friends sim coordinatorless/scenarios/absences/friends.toml --seeds 1000
-  once absences-private sim coordinatorless/scenarios/absences/private.toml --seeds 1000
-  once absences-open sim coordinatorless/scenarios/absences/open.toml --seeds 1000
   once storm-of-liars sim coordinatorless/scenarios/storm_of_liars.toml --seeds 10000
   for protocol in $(seq 16 "$newest"); do
     once "storm-$protocol" sim coordinatorless/scenarios/storm.toml --seeds 10000 --protocol "$protocol"
