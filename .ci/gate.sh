@@ -143,6 +143,7 @@ count_product_lines() {
 
 # gate [--all|--rest|--changed [COMMIT]|WORD]: runs the quick tests. --rest runs all else, and --all both. --changed adds what the
 # changed files need. WORD runs the tests and steps with it in their names, and PROGRAM::WORD builds only that test program.
+# The seconds of all steps are added to the file STEP_TIMES, if that variable is set.
 gate() {
   local mode=${1:---quick} changed
   case "$#:$mode" in
@@ -198,6 +199,7 @@ gate() {
       steps_with_peers
       ;;
   esac
+  [[ -z "${STEP_TIMES:-}" ]] || printf '%s\n' "${times[@]}" >>"$STEP_TIMES"
   summary
 }
 

@@ -79,6 +79,14 @@ count_tests() {
   fi
 }
 
+# Reads the lines of .ci/run_test, and prints the sums of each of nextest's groups, as `times` has them.
+sum_groups() {
+  awk '
+    { wall[$NF] += $1; cpu[$NF] += $2; tests[$NF]++ }
+    END { for (group in tests) printf "%d %d tests: the sum of the %d in the group %s\n", wall[group], cpu[group], tests[group], group }
+  ' | tr -d '()'
+}
+
 # run_tests NAME TEST...: runs exactly these tests.
 run_tests() {
   local name=$1
@@ -88,6 +96,7 @@ run_tests() {
     count_tests "$name" $# env TEST_TIMES="$release/test-times.txt" cargo nextest run "${programs[@]}" \
       --config "target.'cfg(unix)'.runner = ['''$runner''']" --run-ignored all -- --exact "$@"
     print_slowest "the slowest tests" <"$release/test-times.txt" >&2
+    mapfile -t -O "${#times[@]}" times < <(sum_groups <"$release/test-times.txt")
   else
     # Side by side, tests with real peers starve one another, and only nextest can keep them apart.
     count_tests "$name" $# cargo test "${programs[@]}" --no-fail-fast -- --test-threads 1 --include-ignored --exact "$@"
@@ -101,8 +110,8 @@ run_quick_tests() {
   for test; do
     if [[ "$test" == swarms::* ]]; then swarms+=("$test"); else plain+=("$test"); fi
   done
-  count_tests "tests" "${#plain[@]}" "${run[@]}" "${plain[@]}"
-  ((${#swarms[@]} == 0)) || count_tests "swarms" "${#swarms[@]}" "${run[@]}" --test-threads 1 "${swarms[@]}"
+  count_tests "quick tests" "${#plain[@]}" "${run[@]}" "${plain[@]}"
+  ((${#swarms[@]} == 0)) || count_tests "quick swarms" "${#swarms[@]}" "${run[@]}" --test-threads 1 "${swarms[@]}"
 }
 
 # is_slow BINARY::TEST: whether the last line of `slow_lines` that fits this test calls it slow.

@@ -122,11 +122,11 @@ gather() {
   jobs_beside=()
 }
 
-# print_slowest TITLE: reads lines as `times` has them, and prints the twenty slowest.
+# print_slowest TITLE [COUNT]: reads lines as `times` has them, and prints the slowest, by default twenty.
 print_slowest() {
-  sort -rn | awk -v title="$1" '
+  sort -rn | awk -v title="$1" -v count="${2:-20}" '
     NR == 1 { printf "\n  wall s   CPU s  %s\n", title }
-    NR <= 20 { printf "  %6d  %6d ", $1, $2; $1 = $2 = ""; print substr($0, 2) }
+    NR <= count { printf "  %6d  %6d ", $1, $2; $1 = $2 = ""; print substr($0, 2) }
   '
 }
 
