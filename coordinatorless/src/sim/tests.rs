@@ -2,7 +2,9 @@
 
 #![allow(clippy::unwrap_used)]
 use super::*;
+use crate::chain::annex::is_annex;
 use crate::config::PROTOCOL;
+use crate::types::Change;
 
 mod absence;
 mod bench;
@@ -106,7 +108,9 @@ fn the_only_member_stays_although_it_cannot_train() {
     let records = measure(&today(), &scenario).records;
     assert_eq!(records.len(), 60);
     for decided in records {
-        assert!(decided.record.contributions.is_empty() && decided.record.changes.is_empty());
+        // The electorate's entries travel as changes too (R44).
+        let is_entry = |change: &Change| matches!(change, Change::Join(join, ..) if is_annex(join));
+        assert!(decided.record.contributions.is_empty() && decided.record.changes.iter().all(is_entry));
     }
 }
 

@@ -4,6 +4,7 @@ use rand::{RngExt, SeedableRng};
 use super::*;
 use crate::chain::beacon::VrfKeys;
 use crate::chain::branches::{fork_share, verify_next};
+use crate::chain::ledger::REQUIRED_PROOFS;
 use crate::chain::members::MemberStatus;
 use crate::config::{PROTOCOL, VerificationConfig};
 use crate::protocol::Setup;
@@ -257,12 +258,16 @@ fn a_flood_of_joins_stops_nobody_and_keeps_memory_bounded() {
     }
 }
 
-/// Runs liars of one kind with many seeds: seven peers, 60 rounds, 0.2 auditors for a contribution on average.
+/// The age at which points vest in most of these runs. It is far below the default of real runs, which favours liars.
+const SHORT_VESTING: u64 = 16;
+
+/// Runs two liars of one kind with many seeds: seven peers, 60 rounds, 0.2 auditors for a contribution on average.
 ///
 /// Returns how many liars were banned, how many there were, the mean number of rounds until a ban, and the share of
 /// their claimed points that the liars kept.
-fn audited(kind: LiarKind, liars: &[usize]) -> (usize, usize, f64, f64) {
+fn audited(kind: LiarKind, vesting_rounds: u64) -> (usize, usize, f64, f64) {
     const SEEDS: u64 = 12;
+    let liars = [5, 6];
     let (mut barred, mut rounds, mut kept) = (0, 0, 0.0);
     for seed in 1..=SEEDS {
         let mut scenario = seven(
@@ -273,6 +278,7 @@ fn audited(kind: LiarKind, liars: &[usize]) -> (usize, usize, f64, f64) {
             }],
         );
         scenario.rounds = 60;
+        scenario.vesting_rounds = vesting_rounds;
         scenario.limit_secs = 3600.0;
         scenario.verification.audit_permille = 200;
         let report = holds(&scenario);
@@ -295,26 +301,43 @@ fn liars_that_claim_false_work_are_banned_and_keep_few_points() {
     println!("| attack | share | barred within 60 rounds | rounds until barred | points kept |");
     // A contribution has 0.2 auditors on average, so a liar is audited in about one round of 5.5. The verdict takes a
     // few rounds more.
-    let (barred, of, mean, kept) = audited(LiarKind::FalseWork, &[5, 6]);
+    let (barred, of, mean, kept) = audited(LiarKind::FalseWork, SHORT_VESTING);
     assert!(
         barred == of && mean < 14.0 && kept < 0.1,
         "{barred} of {of}, {mean}, {kept}"
     );
-    let (barred, of, _, kept) = audited(LiarKind::FalseWorkNowAndThen, &[5, 6]);
+    let (barred, of, _, kept) = audited(LiarKind::FalseWorkNowAndThen, SHORT_VESTING);
     assert!(barred * 2 > of && kept < 0.8, "{barred} of {of}, {kept}");
     // A member that does not show auditors its accumulators (what it has learned but not sent yet) is banned after
-    // three strikes. This takes about three times as long as a ban for false work, and until then the liar is not paid.
-    let (barred, of, mean, kept) = audited(LiarKind::WithheldOpening, &[5, 6]);
+    // three strikes. This takes about three times as long as a ban for false work. The member is trusted meanwhile
+    // (R29), so the ban takes its points only if they have not vested.
+    let (barred, of, mean, kept) = audited(LiarKind::WithheldOpening, 3 * SHORT_VESTING);
     assert!(
         barred * 10 >= of * 9 && mean < 40.0 && kept < 0.1,
         "{barred} of {of}, {mean}, {kept}"
     );
 }
 
+/// Returns all points that a peer had earned after a round, whether it has kept them or not.
+fn earned_by(round: Round, scenario: &Scenario, world: &World, peer: usize) -> u128 {
+    let config = world.saved().0;
+    let mut state = ChainState::genesis(&config);
+    for decided in world.records(0).take(round.0 as usize) {
+        state = verify_next(&state, &config, decided, scenario.scheme()).unwrap().0;
+    }
+    let account = state.ledger.get(&scenario.keys(peer).id());
+    account.map_or(0, |account| {
+        account.vested + account.provisional_points() + account.unpaid
+    })
+}
+
+/// A founder is trusted, and its first missed audits are excused (R29), so some of its early false work is paid.
+/// `sim/tests/pay.rs` checks that dodging does not pay in a longer run.
 #[test]
-fn liars_that_go_offline_when_asked_are_not_paid_for_false_work() {
-    for kind in [LiarKind::Dodger, LiarKind::DodgerNowAndThen] {
-        let (mut vested, mut claimed) = (0, 0);
+fn liars_that_go_offline_when_asked_are_not_paid_once_their_excuses_are_used_up() {
+    // The second kind does three quarters of its work, and its matching audits earn further excuses.
+    for (kind, least_caught) in [(LiarKind::Dodger, 12), (LiarKind::DodgerNowAndThen, 1)] {
+        let mut caught = 0;
         for seed in 1..=6 {
             let peers = vec![5, 6];
             let mut scenario = seven(seed, vec![Liars { kind, peers }]);
@@ -327,17 +350,14 @@ fn liars_that_go_offline_when_asked_are_not_paid_for_false_work() {
             assert!(world.slashed.is_empty(), "it may have lost its power");
             for liar in scenario.liars() {
                 let account = world.chain(0).unwrap().ledger.get(&scenario.keys(liar).id()).unwrap();
-                vested += account.vested;
-                claimed += account.vested + account.unpaid;
+                if account.proven_until > Round(0) && account.proofs < REQUIRED_PROOFS {
+                    let while_trusted = earned_by(account.proven_until, &scenario, &world, liar);
+                    assert!(account.vested < while_trusted, "{kind:?}, seed {seed}: {account:?}");
+                    caught += 1;
+                }
             }
         }
-        let paid = vested as f64 / claimed as f64;
-        println!("{kind:?}: {:.1}% of what it claimed is paid", 100.0 * paid);
-        match kind {
-            LiarKind::Dodger => assert_eq!(vested, 0),
-            // This liar does three quarters of its work.
-            _ => assert!(paid < 0.5, "{paid}"),
-        }
+        assert!(caught >= least_caught, "{kind:?}: {caught}");
     }
 }
 
@@ -346,7 +366,7 @@ fn liars_that_withhold_or_falsify_their_trace_are_banned() {
     // Members that withhold or falsify their traces are banned after three strikes within `vesting_rounds`, like those
     // that do not open their accumulators. The simulator checks in every record that no honest member loses its points.
     for kind in [LiarKind::UntoldSteps, LiarKind::OtherSteps] {
-        let (barred, of, mean, kept) = audited(kind, &[5, 6]);
+        let (barred, of, mean, kept) = audited(kind, SHORT_VESTING);
         assert!(
             barred * 10 >= of * 9 && mean < 40.0 && kept < 0.5,
             "{kind:?}: {barred} of {of}, {mean}, {kept}"
@@ -357,7 +377,7 @@ fn liars_that_withhold_or_falsify_their_trace_are_banned() {
 #[test]
 fn colluders_below_a_third_convict_no_honest_member_and_clear_no_liar() {
     // The simulator checks in every record that no honest member loses its points.
-    let (barred, of, mean, kept) = audited(LiarKind::Colluder, &[5, 6]);
+    let (barred, of, mean, kept) = audited(LiarKind::Colluder, SHORT_VESTING);
     assert!(
         barred == of && mean < 16.0 && kept < 0.2,
         "{barred} of {of}, {mean}, {kept}"
@@ -366,10 +386,10 @@ fn colluders_below_a_third_convict_no_honest_member_and_clear_no_liar() {
 
 #[test]
 fn false_accusers_are_banned_and_silent_auditors_keep_their_points() {
-    let (barred, of, mean, _) = audited(LiarKind::FalseAccuser, &[5, 6]);
+    let (barred, of, mean, _) = audited(LiarKind::FalseAccuser, SHORT_VESTING);
     assert!(barred * 10 >= of * 9 && mean < 25.0, "{barred} of {of}, {mean}");
     // Nobody can distinguish a silent auditor from one that was not selected. Other auditors do its share.
-    let (barred, _, _, kept) = audited(LiarKind::LazyAuditor, &[5, 6]);
+    let (barred, _, _, kept) = audited(LiarKind::LazyAuditor, SHORT_VESTING);
     assert!(barred == 0 && kept == 1.0, "{barred}, {kept}");
 }
 

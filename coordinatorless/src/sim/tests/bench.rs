@@ -56,6 +56,8 @@ pub struct Bench {
     pub lost: fn(usize, usize, &Signed) -> bool,
     /// The time that the download of an update takes.
     pub fetch_time: Micros,
+    /// Whether peers start with `--go-on-alone`. Otherwise a minority that was away waits for the others (R20).
+    pub go_on_alone: bool,
     training: Micros,
     rng: ChaCha12Rng,
     order: u64,
@@ -111,6 +113,7 @@ impl Bench {
         let mut bench = Self {
             config: Arc::new(config),
             fetch_time: 20_000,
+            go_on_alone: false,
             training,
             now: 1,
             peers: (0..scenario.peers).map(peer).collect(),
@@ -159,7 +162,8 @@ impl Bench {
             sequence: self.now,
             last_round: None,
             cache: None,
-        });
+        })
+        .going_on_alone(self.go_on_alone);
         let effects = state.start(self.now);
         peer.state = Some(state);
         self.carry_out(at, effects);

@@ -366,7 +366,9 @@ fn signers_that_have_vanished_delay_the_end_by_four_rounds() {
         assert!(states.last().unwrap().has_ended_for_good(&config));
         assert_eq!(keeps_its_signers(&states), are_kept, "{gone} are gone");
         let waits = states.iter().filter(|state| state.phase(&config) == Phase::Waiting);
-        assert_eq!(waits.count(), if are_kept { 4 } else { 5 }, "{gone} are gone");
+        // New signers sign at once, unless the run has regrouped. Then they need a round of waiting too (R31).
+        let signs_later = !are_kept && states.last().unwrap().agreed.branch != 0;
+        assert_eq!(waits.count(), 4 + usize::from(signs_later), "{gone} are gone");
     }
 }
 

@@ -8,6 +8,7 @@ use super::bench::Bench;
 use crate::chain::Draft;
 use crate::chain::beacon::VrfKeys;
 use crate::chain::branches::branch_number;
+use crate::config::PROTOCOL;
 use crate::notice::Notice;
 use crate::protocol::event::Event;
 use crate::types::*;
@@ -74,7 +75,7 @@ fn members_without_their_logs_are_left_out_of_a_regroup_and_rejoin() {
 }
 
 #[test]
-fn peers_that_left_continue_alone_until_the_members_are_back() {
+fn peers_that_left_can_continue_alone_until_the_members_are_back() {
     let members = |bench: &Bench, at: usize| bench.peers[at].state.as_ref().unwrap().chain().active().count();
     for (seed, leavers) in (0..12).zip([1, 2, 4].into_iter().cycle()) {
         let mut bench = bench(seed, 4);
@@ -86,6 +87,7 @@ fn peers_that_left_continue_alone_until_the_members_are_back() {
         let round = bench.round(0).0;
         (0..4).for_each(|peer| bench.crash(peer));
         let early = leavers.min(2);
+        bench.go_on_alone = true;
         (0..early).for_each(|peer| bench.start(peer, true));
         let go_on = |bench: &Bench| all(bench, round + 3) && members(bench, 0) == early;
         assert!(bench.until(300, go_on), "seed {seed}: {}", bench.tell());
@@ -115,6 +117,7 @@ fn a_restarted_peer_repeats_its_statement_and_signs_no_other() {
         let mut bench = bench(seed, 4);
         assert!(bench.until(60, |bench| all(bench, 2)));
         bench.groups = vec![[0, 1].into(), [2, 3].into()];
+        bench.go_on_alone = true;
         for step in 0..6usize {
             let peer = (seed as usize + step) % 4;
             bench.tear(peer, step % 3);
@@ -419,11 +422,14 @@ fn points_earned_after_a_minority_regroup_are_contested() {
         ..Scenario::default()
     };
     scenario.membership.regroup_minority_factor = 1.0;
-    let mut bench = Bench::new(scenario);
+    // With electors, points without a witness do not vest before a late audit (R47).
+    let mut config = scenario.config(PROTOCOL);
+    config.training = toml::toml! { steering.absence_secs = 0 };
+    let mut bench = Bench::of(scenario, config, SECOND / 2);
     assert!(bench.until(60, |bench| all(bench, 2)));
     bench.groups = vec![[0, 1].into(), [2].into(), [3].into()];
     // Each side has at most half of the weight at the fork, so the points that it earns alone are contested: their
-    // payout is not final. Points vest once three audits have proven the peer's work.
+    // payout is not final.
     let is_contested = |bench: &Bench, peer: usize| {
         let chain = bench.peers[peer].state.as_ref().unwrap().chain();
         let account = chain.ledger.get(&bench.peers[peer].keys.id()).unwrap();
@@ -436,7 +442,7 @@ fn points_earned_after_a_minority_regroup_are_contested() {
             && account.contested < account.vested
     };
     let both = |bench: &Bench| [0, 2].iter().all(|peer| is_contested(bench, *peer));
-    assert!(bench.until(3600, both), "{}", bench.tell());
+    assert!(bench.until(300, both), "{}", bench.tell());
 }
 
 #[test]

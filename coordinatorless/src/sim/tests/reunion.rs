@@ -77,8 +77,10 @@ fn the_first_one_back_in_the_morning_is_joined_by_the_others() {
         let mut bench = bench(3, seed);
         reach(&mut bench, &[0, 1, 2], 3);
         (0..3).for_each(|peer| bench.crash(peer));
+        bench.go_on_alone = true;
         bench.start(2, true);
         reach(&mut bench, &[2], 6 * FINALITY);
+        bench.go_on_alone = false;
         bench.start(0, true);
         bench.start(1, true);
         all_count_again(&mut bench);

@@ -121,12 +121,24 @@ fn a_summer_that_hides_its_inputs_loses_its_weight_and_gets_a_strike() {
 #[test]
 fn many_summers_that_hide_their_inputs_lose_their_seats_before_their_weight() {
     let (conditions, scenario) = read_file("slices/hidden_inputs");
-    let played = Played::new(&conditions, &Scenario { rounds: 12, ..scenario });
-    let last = played.states.last().unwrap();
-    let seats = last.summers(&played.run.config);
-    let has_seat = |peer: usize| (0..seats.slices()).any(|slice| seats.rank(slice, &played.id(peer)).is_some());
-    assert!((0..22).all(has_seat) && !(22..32).any(has_seat));
-    assert!((22..32).all(|peer| last.voters().weight_of(&played.id(peer)) > 0));
+    let played = Played::new(&conditions, &Scenario { rounds: 14, ..scenario });
+    let has_seat = |state: &ChainState, id: PeerId| {
+        let seats = state.summers(&played.run.config);
+        (0..seats.slices()).any(|slice| seats.rank(slice, &id).is_some())
+    };
+    assert!((played.states.iter()).all(|state| (0..22).all(|peer| has_seat(state, played.id(peer)))));
+    // A dispute needs the accusations of two fellow summers, so the draw of the seats decides when it begins.
+    for id in (22..32).map(|peer| played.id(peer)) {
+        let unseated = played.states.iter().find(|state| !has_seat(state, id)).unwrap();
+        let disputes = unseated.sum_audits().disputes;
+        let since = disputes.iter().find(|one| one.summer == id).unwrap().since;
+        assert!(
+            unseated.agreed.round.0 <= since.0 + 6,
+            "{since}, {}",
+            unseated.agreed.round
+        );
+        assert!(unseated.voters().weight_of(&id) > 0);
+    }
 }
 
 #[test]
@@ -237,7 +249,15 @@ pub(super) fn refusal(played: &Played, at: usize, changes: impl IntoIterator<Ite
 
 #[test]
 fn a_record_with_false_sums_or_reports_is_refused() {
+    // Protocol 16 lets a record start only one dispute over missing inputs (R37).
+    for (protocol, most_unproven) in [(16, 1), (PROTOCOL, MAX_ACCUSATIONS)] {
+        assert_false_records_are_refused(protocol, most_unproven);
+    }
+}
+
+fn assert_false_records_are_refused(protocol: u16, most_unproven: usize) {
     let (mut conditions, scenario) = read_file("slices/lying_summers");
+    conditions.protocol = protocol;
     conditions.slices = None;
     let played = Played::new(&conditions, &Scenario { rounds: 2, ..scenario });
     let (record, run) = (&played.run.records[1].record, played.run.config.id());
@@ -295,7 +315,8 @@ fn a_record_with_false_sums_or_reports_is_refused() {
     };
     assert_eq!(with_reports(accuse(Finding::Mismatch, MAX_ACCUSATIONS)), "");
     assert!(with_reports(accuse(Finding::Mismatch, MAX_ACCUSATIONS + 1)).contains("too many disputes"));
-    assert!(with_reports(accuse(Finding::NotOpened, 2)).contains("too many disputes"));
+    assert_eq!(with_reports(accuse(Finding::NotOpened, most_unproven)), "");
+    assert!(with_reports(accuse(Finding::NotOpened, most_unproven + 1)).contains("too many disputes"));
     assert!(with_reports(accuse(Finding::Match, 1)).contains("not awaited"));
     let (one, mut unsigned) = (earlier.contributions[0].clone(), earlier.contributions[0].clone());
     unsigned.commit.loss_micros += 1;

@@ -67,16 +67,21 @@ fn a_fast_new_member_gets_its_share_of_batches_within_a_few_rounds() {
         }
         scenario.speeds = vec![1.0, 1.0, 1.0, 1.0, 8.0];
         scenario.membership.round_batches = 150;
-        scenario.rounds = 10;
         scenario.faults = vec![fault(12.0, &[4], FaultKind::Join)];
-        let (members, _) = played(&scenario);
-        let speed = |peer: usize| members.iter().find(|(at, _)| *at == peer).unwrap().1.speed as f64;
-        let joined = members.iter().find(|(at, _)| *at == 4).unwrap().1.joined.0;
-        assert!((2..=7).contains(&joined), "{joined}");
-        speed(4) / speed(0)
+        // The founders' speeds recover while they have time to spare (R7), so the newcomer's lead shrinks again.
+        let lead_after = |rounds: u64| {
+            let (members, _) = played(&Scenario {
+                rounds,
+                ..scenario.clone()
+            });
+            let member = |peer: usize| &members.iter().find(|(at, _)| *at == peer).unwrap().1;
+            assert!((2..=7).contains(&member(4).joined.0), "{}", member(4).joined);
+            member(4).speed as f64 / member(0).speed as f64
+        };
+        (6..=10).map(lead_after).fold(0.0, f64::max)
     };
     let (with, without) = (quota_after(Some(1 << 20)), quota_after(None));
-    println!("ten rounds in, its quota is {with:.1} times a founder's; {without:.1} where nobody asks");
+    println!("within ten rounds, its speed is {with:.1} times a founder's; {without:.1} where nobody asks");
     assert!(with > 6.0 && without < 2.0, "{with}, {without}");
 }
 

@@ -169,16 +169,32 @@ fn a_long_pause_keeps_the_votes_of_those_that_left_and_is_no_part_of_the_schedul
 }
 
 #[test]
-fn a_minority_alone_can_repair_training_but_cannot_take_the_run() {
-    let run = Run::of("stolen_key");
+fn a_minority_alone_cannot_take_the_run_but_among_friends_it_can_change_training() {
+    assert_minority_cannot_take_the_run(None);
+    assert_minority_cannot_take_the_run(Some(0));
+}
+
+fn assert_minority_cannot_take_the_run(absence_secs: Option<u32>) {
+    let (mut conditions, scenario) = read_file("steering/stolen_key");
+    conditions.absence_secs = absence_secs;
+    let run = Run::under(&conditions, scenario);
     let (me, other) = (run.scenario.keys(0).id(), run.scenario.keys(1).id());
     let alone = run.steps[25].0.regrouped(&run.config, 7, &[me]);
+    // Returns the objection to an amendment, and whether the minority's ballot would pass it.
     let check = |key: &str, value: String| {
         let mut amendment = Amendment::new(&alone, &run.config, me, String::new());
         amendment.set = vec![(key.to_owned(), value)];
-        alone.check_amendment(&run.config, &amendment).err()
+        let objection = alone.check_amendment(&run.config, &amendment).err();
+        (
+            objection,
+            alone.has_enough_ballots(&run.config, &amendment, |id| *id == me),
+        )
     };
-    assert_eq!(check("training.optimizer.lr", "0.001".to_owned()), None);
+    let among_friends = absence_secs == Some(0);
+    assert_eq!(
+        check("training.optimizer.lr", "0.001".to_owned()),
+        (None, among_friends)
+    );
     for (key, value) in [
         ("training.steering.barred", format!("[\"{other}\"]")),
         ("training.steering.stewards", format!("[\"{me}\"]")),
@@ -188,7 +204,12 @@ fn a_minority_alone_can_repair_training_but_cannot_take_the_run() {
         ("verification.max_distance", "0.4".to_owned()),
         ("protocol", (PROTOCOL + 1).to_string()),
     ] {
-        assert!(check(key, value).is_some_and(|why| why.contains("minority")), "{key}");
+        let (objection, passes) = check(key, value);
+        if among_friends {
+            assert!(objection.is_some_and(|why| why.contains("minority")), "{key}");
+        } else {
+            assert!(!passes, "{key} needs the absent electors (R44)");
+        }
     }
 }
 
