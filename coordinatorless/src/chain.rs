@@ -23,11 +23,11 @@ mod violation;
 
 pub use apply::{Draft, subject};
 pub use border::{annex, signatures};
+pub(crate) use checks::leaves;
 #[doc(hidden)]
 pub use checks::lottery;
 pub use checks::{audits, beacon, speed_tests, trace_proof};
-pub(crate) use checks::{late_audits, late_sample, leaves, receipts};
-pub(crate) use history::backing;
+pub(crate) use electorate::{backing, late_audits, late_sample, receipts};
 pub use history::cache::{NextState, StateCache};
 pub use history::{branches, forks, notes, verify};
 pub use limits::max_members;

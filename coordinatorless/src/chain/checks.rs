@@ -2,13 +2,10 @@
 
 pub mod audits;
 pub mod beacon;
-pub(crate) mod late_audits;
-pub(crate) mod late_sample;
 pub(crate) mod leaves;
 #[doc(hidden)]
 pub mod lottery;
 pub(super) mod open_audits;
 pub(super) mod open_tests;
-pub(crate) mod receipts;
 pub mod speed_tests;
 pub mod trace_proof;

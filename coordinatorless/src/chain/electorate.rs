@@ -24,9 +24,13 @@
 
 pub(crate) mod anchoring;
 pub(crate) mod appeals;
+pub(crate) mod backing;
 pub(crate) mod departures;
 mod findings;
+pub(crate) mod late_audits;
+pub(crate) mod late_sample;
 pub(crate) mod maintenance;
+pub(crate) mod receipts;
 pub(crate) mod reclaim;
 pub(crate) mod seals;
 mod witnesses;

@@ -1,6 +1,5 @@
 //! Sequences of records: branches, their checks, and what remains after pruning.
 
-pub(crate) mod backing;
 pub mod branches;
 pub(super) mod cache;
 pub mod forks;

@@ -2,9 +2,9 @@
 
 use super::annex::{self, Kind, Part};
 use super::signatures;
-use crate::chain::checks::late_audits::SignedAttestation;
 use crate::chain::electorate::appeals::Appeal;
 use crate::chain::electorate::departures::Resignation;
+use crate::chain::electorate::late_audits::SignedAttestation;
 use crate::chain::membership::roster::Roster;
 use crate::chain::open::places::SignedApplication;
 use crate::chain::steering::amendments::{Amendment, Enactment};

@@ -4,10 +4,10 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::annex::{self, Kind};
 use super::{binding, signatures};
-use crate::chain::checks::late_audits::{Attestation, SignedAttestation};
-use crate::chain::checks::receipts::{Receipt, ReceiptRequest};
 use crate::chain::electorate::appeals::Appeal;
 use crate::chain::electorate::departures::Resignation;
+use crate::chain::electorate::late_audits::{Attestation, SignedAttestation};
+use crate::chain::electorate::receipts::{Receipt, ReceiptRequest};
 use crate::chain::electorate::reclaim::Mandate;
 use crate::chain::membership::roster::Roster;
 use crate::chain::open::places::{Application, SignedApplication};

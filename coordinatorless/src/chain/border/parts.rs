@@ -4,9 +4,9 @@ use std::cell::RefCell;
 use std::sync::Arc;
 
 use super::annex::{self, Part};
-use crate::chain::checks::late_audits::Unwitnessed;
 use crate::chain::electorate::Electorate;
 use crate::chain::electorate::anchoring::Anchoring;
+use crate::chain::electorate::late_audits::Unwitnessed;
 use crate::chain::membership::stall::Stall;
 use crate::chain::money::ledger::Ledger;
 use crate::chain::money::standing::Standing;

@@ -106,7 +106,7 @@ impl AuditTask {
     /// Whether this is a late audit, which has no deadline.
     #[doc(hidden)]
     pub fn is_late(&self) -> bool {
-        self.draw == super::late_audits::LATE_DRAW
+        self.draw == crate::chain::electorate::late_audits::LATE_DRAW
     }
 
     /// Returns the leaves that this audit checks of an accumulator with `count` leaves, without those of its sketches

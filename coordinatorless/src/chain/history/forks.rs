@@ -15,7 +15,7 @@
 //!   members with more weight began, or with more recent work if none of them had weight; then the one with more
 //!   records, counted up to `finality_rounds`; then the one with the smaller hash of its first record.
 //!
-//! In a run with an electorate, its backing outranks all of this (`backing.rs`).
+//! In a run with an electorate, its backing outranks all of this (`electorate/backing.rs`).
 //!
 //! # Attacks with old keys
 //! An attacker may get the keys of former members. With them it can sign a false branch that begins at an old record,
@@ -30,8 +30,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::backing::{Backing, Rank};
 use super::branches::{branch_base, branch_start};
+use crate::chain::electorate::backing::{Backing, Rank};
 use crate::chain::state::ChainState;
 use crate::config::RunConfig;
 use crate::types::*;

@@ -5,11 +5,11 @@
 
 use std::ops::RangeInclusive;
 
-use super::audits::AuditTask;
 use super::late_audits::LATE_DRAW;
 use super::receipts::LONG_SAMPLE;
 use crate::chain::apply::contribution_of;
 use crate::chain::branches::branch_base;
+use crate::chain::checks::audits::AuditTask;
 use crate::chain::state::ChainState;
 use crate::config::RunConfig;
 use crate::types::*;

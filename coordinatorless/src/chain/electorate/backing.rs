@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use super::branches::RECLAIMED;
+use crate::chain::history::branches::RECLAIMED;
 use crate::chain::state::ChainState;
 use crate::config::RunConfig;
 use crate::types::*;
