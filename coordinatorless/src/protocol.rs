@@ -3,7 +3,7 @@
 //!
 //! [`State`] consists of parts with private fields. A part reads the context (agreed state, keys, time) and some other
 //! parts, and puts its effects into one outbox. Parts never change each other: [`State`] passes the results of one part
-//! to the others. The folder `state` continues this file. There, the functions of `advance.rs`
+//! to the others. The folder `state` continues this file, as do `attendance` and `reclaiming` in `electorate`. In `state`, the functions of `advance.rs`
 //! append records and change to another branch (a
 //! separate continuation of the run after a split), and `gathering.rs` takes a roster. No other code changes the chain. `queries.rs` has the functions that
 //! only read.
@@ -25,14 +25,12 @@
 //! | `amendments` | open amendments and their ballots. `consent` is the rule for following stewards |
 //! | `leaving` | signatures of a hand-over; whether a member that leaves must stay for it |
 //! | `audits` | audits that this peer must do |
-//! | `late_audits` | its audits of work that had no witness; attestations for the next record |
-//! | `appeals` | the appeals of electors that are left out |
+//! | `electorate` | attendance, late audits, protests, appeals and reclaims; its file lists these parts |
 //! | `speed_tests` | claims and openings of speed tests, and when they reached this peer |
 //! | `entry_test` | in an open run: this peer's application, and the checks of the others' |
 //! | `test_requests` | in an open run: whether a key has asked for an entry test |
 //! | `regroup` | statements of members that continue without a quorum |
 //! | `absence` | whether this peer was away, and which members have signed off |
-//! | `logbook`, `attendance` | when this peer has attended rounds, and which statements it has backed |
 //! | `sync` | requests for other peers' records |
 //!
 //! # The rules, and where each is implemented
@@ -118,8 +116,8 @@ mod branches;
 mod checks;
 pub mod clock;
 mod context;
+mod electorate;
 pub mod event;
-pub(crate) mod logbook;
 pub(crate) mod round;
 pub(crate) mod slices;
 mod state;
@@ -138,16 +136,12 @@ use crate::wire::Keys;
 use branches::absence::Absence;
 use branches::regroup::Regrouping;
 use branches::sync::ChainSync;
-use checks::appeals::Appeals;
 use checks::audits::Audits;
-use checks::censorship::Censorship;
 use checks::entry_test::EntryTest;
-use checks::late_audits::LateAudits;
-use checks::protest::Protest;
-use checks::receipts::Receipts;
 use checks::speed_tests::SpeedTests;
 use checks::test_requests::TestRequests;
 use context::{Context, Outbox, Topology};
+use electorate::ElectorateParts;
 use event::{Effect, Event, Timer};
 use round::contributions::{Contributions, Training};
 use round::deadline::Deadline;
@@ -160,13 +154,12 @@ use slices::sum_reports::SumReports;
 use slices::summing::Summing;
 use slices::sums::Sums;
 use state::advance::Timing;
-use state::attendance::Attendance;
 use state::gathering::Gathering;
-use state::reclaiming::Reclaiming;
 use steering::amendments::Amendments;
 use step::{Input, Outputs};
 
 pub(crate) use checks::extra_audits::ExtraAudits;
+pub(crate) use electorate::logbook;
 pub use round::deadline::longest_round_secs;
 pub use round::peers::first_sequence;
 pub use steering::amendments::OpenAmendment;
@@ -216,18 +209,12 @@ pub struct State {
     amendments: Amendments,
     leaving: Leaving,
     audits: Audits,
-    late_audits: LateAudits,
-    receipts: Receipts,
+    electorate: ElectorateParts,
     speed_tests: SpeedTests,
     entry_test: EntryTest,
     test_requests: TestRequests,
     regrouping: Regrouping,
     absence: Absence,
-    attendance: Attendance,
-    censorship: Censorship,
-    protest: Protest,
-    appeals: Appeals,
-    reclaiming: Reclaiming,
     gathering: Gathering,
     sync: ChainSync,
     sums: Sums,
@@ -308,18 +295,12 @@ impl State {
             amendments: Amendments::default(),
             leaving: Leaving::default(),
             audits: Audits::default(),
-            late_audits: LateAudits::default(),
-            receipts: Receipts::default(),
+            electorate: ElectorateParts::new(&ctx),
             speed_tests: SpeedTests::default(),
             entry_test: EntryTest::default(),
             test_requests: TestRequests::default(),
             regrouping,
             absence: Absence::default(),
-            attendance: Attendance::default(),
-            censorship: Censorship::default(),
-            protest: Protest::new(&ctx),
-            appeals: Appeals::default(),
-            reclaiming: Reclaiming::default(),
             gathering: Gathering::new(gathered.and(roster)),
             sync: ChainSync::default(),
             sums: Sums::default(),
@@ -360,12 +341,14 @@ impl State {
             Input::Recalled(fork) => self.on_fork_recalled(fork),
             Input::Done(done) => self.on_done(done),
             Input::Sampled(tasks) => {
-                self.late_audits.on_sampled(&self.ctx, tasks);
+                self.electorate.late_audits.on_sampled(&self.ctx, tasks);
                 self.continue_late_audits();
             }
-            Input::ReplayTrace(trace) => self.late_audits.on_trace(trace),
+            Input::ReplayTrace(trace) => self.electorate.late_audits.on_trace(trace),
             Input::OwnExcerpts(auditor, request, own) => {
-                self.receipts.answer(&self.ctx, auditor, &request, &own, &mut self.out)
+                self.electorate
+                    .receipts
+                    .answer(&self.ctx, auditor, &request, &own, &mut self.out)
             }
             Input::AuditDropped((.., LATE_DRAW)) => self.on_replayed_late(None),
             Input::AuditDropped((slot, member, draw)) => {

@@ -1,12 +1,10 @@
 //! The functions that pass the results of one part to the others.
 
 pub(super) mod advance;
-pub(super) mod attendance;
 pub(super) mod gathering;
 mod inbox;
 mod own_work;
 mod queries;
-pub(super) mod reclaiming;
 mod slicing;
 mod standby;
 mod voting;

@@ -227,7 +227,11 @@ const WHOLES: &[(&str, &[&str], &[&str])] = &[
         &["Driver", "State"],
         &["driver.rs", "driver"],
     ),
-    ("coordinatorless/src/protocol", &["State"], &["state"]),
+    (
+        "coordinatorless/src/protocol",
+        &["State"],
+        &["state", "electorate/attendance.rs", "electorate/reclaiming.rs"],
+    ),
 ];
 
 /// Modules that a crate must not use. Audits get all data as bytes from their caller, so they need no network.

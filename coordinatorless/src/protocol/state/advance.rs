@@ -49,7 +49,7 @@ impl State {
         self.peers.start_round(&self.ctx);
         let early_commits = self.contributions.start_round(&self.ctx, &self.peers);
         self.pool.start_round(&self.ctx);
-        self.late_audits.start_round(&self.ctx);
+        self.electorate.late_audits.start_round(&self.ctx);
         self.amendments.start_round(&self.ctx);
         self.leaving.start_round(&self.ctx);
         let wants_place = || self.pool.own_request(&self.ctx).is_some();
@@ -131,9 +131,10 @@ impl State {
         let has_new_members = !record.changes.is_empty() || next.active().ne(self.ctx.chain.active());
         let before = std::mem::replace(&mut self.ctx.chain, next);
         self.note_attendance(record);
-        self.censorship
+        self.electorate
+            .censorship
             .on_record(&self.ctx, record, self.pool.own_verdicts(&self.ctx));
-        self.appeals.on_record(&self.ctx, record, &mut self.out);
+        self.electorate.appeals.on_record(&self.ctx, record, &mut self.out);
         self.judge_fairness(&before, record);
         self.ctx.history.insert(round, (before, decided.clone()));
         while self.ctx.history.len() as u64 > history_window(&self.ctx.config) {
@@ -219,7 +220,7 @@ impl State {
             });
         }
         let tip = self.ctx.chain.agreed.round;
-        self.reclaiming.on_applied(round.min(tip), self.ctx.now);
+        self.electorate.reclaiming.on_applied(round.min(tip), self.ctx.now);
         if round == tip {
             self.move_deadline();
             self.ctx.model = Some(model_root);
@@ -378,8 +379,7 @@ impl State {
             to: branch,
             fork: round,
         });
-        self.late_audits.on_rollback();
-        self.reclaiming.on_rollback(round);
+        self.electorate.on_rollback(round);
         self.ctx.history.split_off(&round.next());
         let mut logbook = self.ctx.logbook.clone();
         logbook.roll_back(&fork, round);

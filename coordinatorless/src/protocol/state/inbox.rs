@@ -62,12 +62,18 @@ impl State {
                 .on_amendment(&self.ctx, signed, one, false, &mut self.out),
             Message::Ballot(one) => self.amendments.on_ballot(&self.ctx, signed, one, false, &mut self.out),
             Message::Signature(signature) => self.leaving.on_signature(&self.ctx, signer, signature),
-            Message::Attestation(one) if from == signer => self.late_audits.on_attestation(&self.ctx, one),
+            Message::Attestation(one) if from == signer => self.electorate.late_audits.on_attestation(&self.ctx, one),
             Message::ReceiptRequest(request) if from == signer => {
-                self.receipts.on_request(&self.ctx, signer, request, &mut self.out)
+                self.electorate
+                    .receipts
+                    .on_request(&self.ctx, signer, request, &mut self.out)
             }
-            Message::Receipt(receipt) => self.late_audits.on_receipt(&self.ctx, signer, receipt, &mut self.out),
-            Message::Appeal(appeal) => self.appeals.on_appeal(&self.ctx, appeal),
+            Message::Receipt(receipt) => {
+                self.electorate
+                    .late_audits
+                    .on_receipt(&self.ctx, signer, receipt, &mut self.out)
+            }
+            Message::Appeal(appeal) => self.electorate.appeals.on_appeal(&self.ctx, appeal),
             Message::Mandate(_) if from == signer => self.on_mandate(signed),
             Message::Report(report) => self.sum_reports.on_report(&self.ctx, report, &mut self.out),
             Message::Application(one) if one.application.is_request() => {

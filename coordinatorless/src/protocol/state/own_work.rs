@@ -12,7 +12,7 @@ impl State {
     /// recovers a proposal from before the split: then the work of this round is already done (regroup, R20).
     pub(in crate::protocol) fn continue_training(&mut self) {
         let trains = !self.ctx.leaving && !self.ctx.is_finished() && self.ctx.is_member(&self.ctx.me());
-        let abstains = self.wanted_leader().is_some() || self.censorship.stops_attendance(&self.ctx);
+        let abstains = self.wanted_leader().is_some() || self.electorate.censorship.stops_attendance(&self.ctx);
         if trains && !abstains && !self.ctx.observing && !self.ctx.is_waiting && !self.regrouping.is_recovering() {
             self.publish_commit();
             if self.logged_commit().is_none() && !self.ctx.is_server && self.awaited_voters(self.ctx.now).is_empty() {
@@ -37,10 +37,13 @@ impl State {
                     || idle::awaits_delivery(&self.ctx, self.pool.own_verdicts(&self.ctx));
                 idle::commit(&self.ctx, is_busy)
             }
-            false => self
-                .logged_commit()
-                .cloned()
-                .or_else(|| Some(self.training.commit(&self.ctx)?.with_protest(self.protest.is_on()))),
+            false => self.logged_commit().cloned().or_else(|| {
+                Some(
+                    self.training
+                        .commit(&self.ctx)?
+                        .with_protest(self.electorate.protest.is_on()),
+                )
+            }),
         };
         let Some(commit) = commit.filter(|_| !self.contributions.has_commit_of(&member)) else {
             return;
@@ -88,12 +91,14 @@ impl State {
     }
 
     pub(in crate::protocol) fn continue_late_audits(&mut self) {
-        self.late_audits.proceed(&self.ctx, &self.peers, &mut self.out);
-        self.late_audits.attest(&self.ctx, &mut self.out);
+        self.electorate
+            .late_audits
+            .proceed(&self.ctx, &self.peers, &mut self.out);
+        self.electorate.late_audits.attest(&self.ctx, &mut self.out);
     }
 
     pub(in crate::protocol) fn on_replayed_late(&mut self, finding: Option<Finding>) {
-        self.late_audits.on_replayed(&self.ctx, finding);
+        self.electorate.late_audits.on_replayed(&self.ctx, finding);
         self.continue_late_audits();
     }
 

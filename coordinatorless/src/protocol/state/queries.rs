@@ -136,7 +136,7 @@ impl State {
     pub(crate) fn awaits_auditors(&self, now: Micros, is_audited: bool) -> bool {
         let own = self.contributions.commit_of(&self.ctx.me());
         let has_committed = own.is_some_and(|one| one.commit.tokens > 0);
-        let expects_requests = has_committed || is_audited || self.late_audits.expects_auditor(&self.ctx);
+        let expects_requests = has_committed || is_audited || self.electorate.late_audits.expects_auditor(&self.ctx);
         self.audits.awaits_auditors(&self.ctx, now, expects_requests)
     }
 
@@ -166,9 +166,7 @@ impl State {
             + self.amendments.load()
             + self.leaving.load()
             + self.audits.load()
-            + self.late_audits.load()
-            + self.appeals.load()
-            + self.receipts.load()
+            + self.electorate.load()
             + self.speed_tests.load()
             + self.entry_test.load()
             + self.regrouping.load()

@@ -115,8 +115,7 @@ impl State {
             &self.sums.countersignatures(ctx, &sums),
         ));
         changes.extend(self.sum_reports.entry(ctx));
-        changes.extend(self.late_audits.entry(ctx));
-        changes.extend(self.appeals.entry(ctx));
+        changes.extend(self.electorate.entries(ctx));
         let call = self.test_requests.is_asked().then(Vec::new);
         let tested = self.entry_test.results(ctx).or(call);
         changes.extend(tested.map(|results| applications_entry(ctx.slot().run, &results)));

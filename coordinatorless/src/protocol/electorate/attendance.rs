@@ -66,12 +66,13 @@ impl State {
     /// Follows the chain's statements at the start of a round, and again when this peer has its model.
     pub(in crate::protocol) fn follow_statements(&mut self) {
         let ctx = &self.ctx;
-        let since = self.attendance.overdue_since.unwrap_or(ctx.now);
-        self.attendance.overdue_since = ctx.chain.is_overdue(&ctx.config).then_some(since);
+        let since = self.electorate.attendance.overdue_since.unwrap_or(ctx.now);
+        self.electorate.attendance.overdue_since = ctx.chain.is_overdue(&ctx.config).then_some(since);
         if ctx.model.is_some() {
-            self.attendance.computed = ctx.model.map(|root| (ctx.chain.agreed.record, root));
+            self.electorate.attendance.computed = ctx.model.map(|root| (ctx.chain.agreed.record, root));
         }
         let has_model = self
+            .electorate
             .attendance
             .computed
             .is_some_and(|(record, _)| record == ctx.chain.agreed.record);
@@ -82,13 +83,13 @@ impl State {
         let mut logbook = ctx.logbook.clone();
         let locks = &mut logbook.locks;
         let me = ctx.me();
-        let elapsed = self.attendance.withheld_at.map_or(0, |at| ctx.now - at);
+        let elapsed = self.electorate.attendance.withheld_at.map_or(0, |at| ctx.now - at);
         locks.reconsider_end(&ctx.chain, &ctx.config, elapsed, ctx.allowed_absence());
         locks.follow(&ctx.chain, &ctx.config, &me);
         let is_signer = ctx.chain.agreed.statements.is_signer(&me);
         let backs_other_end = locks.backs_other_end(&ctx.chain, &ctx.config);
         let withholds = backs_other_end || (is_signer && ctx.chain.would_dispossess(&ctx.config, &me));
-        let is_news = withholds && self.attendance.withheld_at.is_none();
+        let is_news = withholds && self.electorate.attendance.withheld_at.is_none();
         if is_news && backs_other_end {
             let remedy = match ctx.config.membership.on_quorum_loss {
                 QuorumLoss::Halt => "continue the run in a successor: murmur new --continue DIR",
@@ -102,17 +103,17 @@ impl State {
                 "this peer does not sign the open statement, which would hand the contracts to a small group. Payouts through contracts may wait; compare `murmur payout` with the other members"
             );
         }
-        if !withholds && self.attendance.withheld_at.is_some() {
-            self.attendance.released_at = Some(ctx.now);
+        if !withholds && self.electorate.attendance.withheld_at.is_some() {
+            self.electorate.attendance.released_at = Some(ctx.now);
         }
-        self.attendance.withheld_at = withholds.then_some(ctx.now);
+        self.electorate.attendance.withheld_at = withholds.then_some(ctx.now);
         self.keep_logbook(logbook);
     }
 
     /// Takes a new order to reclaim as the user's consent to give up an end, if this process has warned of a conflict.
     pub(in crate::protocol) fn consent_to_release(&mut self) {
         let mut logbook = self.ctx.logbook.clone();
-        if self.attendance.withheld_at.is_some() {
+        if self.electorate.attendance.withheld_at.is_some() {
             logbook.locks.note_reclaim_order();
         }
         if logbook != self.ctx.logbook {
@@ -126,31 +127,36 @@ impl State {
     /// Notes that this peer has signed its commit to the round in progress.
     pub(in crate::protocol) fn note_commit(&mut self) {
         let round = self.ctx.height().1;
-        if round == Round(1) || self.attendance.has_appended {
+        if round == Round(1) || self.electorate.attendance.has_appended {
             let time = self.ctx.time_of_day();
-            self.attendance.signed.get_or_insert(Mark { round, time });
+            self.electorate.attendance.signed.get_or_insert(Mark { round, time });
         }
     }
 
     /// Keeps the mark of this peer's commit if the last record counts it.
     pub(in crate::protocol) fn note_attendance(&mut self, record: &Record) {
         let ctx = &self.ctx;
-        let signed = self.attendance.signed.take();
-        self.attendance.has_appended = true;
+        let signed = self.electorate.attendance.signed.take();
+        self.electorate.attendance.has_appended = true;
         let keeps_model = record.work().next().is_none() && record.restore().is_none();
-        if keeps_model && self.attendance.computed == Some((record.parent, record.model_root)) {
-            self.attendance.computed = Some((ctx.chain.agreed.record, record.model_root));
+        if keeps_model && self.electorate.attendance.computed == Some((record.parent, record.model_root)) {
+            self.electorate.attendance.computed = Some((ctx.chain.agreed.record, record.model_root));
         }
         // A run of an older protocol may get an electorate while this peer is away, so it needs marks too.
         if ctx.allowed_absence() == 0 || record.contributions.iter().all(|one| one.member != ctx.me()) {
             return;
         }
-        self.attendance.attends_since.get_or_insert(ctx.now);
-        let since = self.attendance.uncounted_since.replace(ctx.now).unwrap_or(ctx.now);
-        self.attendance.has_warned = false;
+        self.electorate.attendance.attends_since.get_or_insert(ctx.now);
+        let since = self
+            .electorate
+            .attendance
+            .uncounted_since
+            .replace(ctx.now)
+            .unwrap_or(ctx.now);
+        self.electorate.attendance.has_warned = false;
         let mut logbook = ctx.logbook.clone();
         if let Some(mark) = signed.filter(|mark| mark.round == record.slot.round) {
-            self.attendance.has_trained |= record.work().next().is_some();
+            self.electorate.attendance.has_trained |= record.work().next().is_some();
             let timing = &ctx.settings.timing;
             logbook.note_admission((ctx.now - since).min(micros(timing.collect_secs + timing.fetch_secs)));
             // The time since which points wait must be known even if this peer stops soon.
@@ -168,47 +174,49 @@ impl State {
         let ctx = &self.ctx;
         let has_asked = |id: &PeerId| self.contributions.has_commit_of(id) || self.pool.is_joining(id);
         // Records come in a burst after a lost connection, but also from a censor. So only the start of a burst counts.
-        self.attendance.burst = if ctx.model.is_none() {
-            self.attendance.burst + 1
+        self.electorate.attendance.burst = if ctx.model.is_none() {
+            self.electorate.attendance.burst + 1
         } else {
             0
         };
-        let catches_up = self.attendance.burst > JUDGED_BURST;
+        let catches_up = self.electorate.attendance.burst > JUDGED_BURST;
         let (began, _) = self.training.times(record.slot.round);
         let had_time = began.is_some_and(|at| ctx.now >= at + micros(ctx.settings.timing.train_secs));
         let was_slow = had_time && !has_asked(&ctx.me());
         if !catches_up && !was_slow && record.work().next().is_some() {
-            self.protest
-                .on_record(ctx, before, record, has_asked, self.appeals.is_overdue());
+            self.electorate
+                .protest
+                .on_record(ctx, before, record, has_asked, self.electorate.appeals.is_overdue());
         }
     }
 
     /// Counts the round in progress towards an appeal, if this peer wants to train. It has just got that round's model.
     pub(in crate::protocol) fn consider_appeal(&mut self) {
         let ctx = &self.ctx;
-        let wants_work = !ctx.is_server && self.wanted_leader().is_none() && !self.censorship.stops_attendance(ctx);
+        let wants_work =
+            !ctx.is_server && self.wanted_leader().is_none() && !self.electorate.censorship.stops_attendance(ctx);
         if wants_work && ctx.chain.is_elector(&ctx.me()) && self.pool.wants_place(ctx) {
-            self.appeals.on_ready(ctx, &mut self.out);
+            self.electorate.appeals.on_ready(ctx, &mut self.out);
         }
     }
 
     /// Notes that this elector is shut out, if no record has counted it for long (R48). Called once a second.
     pub(in crate::protocol) fn watch_exclusion(&mut self) {
         let ctx = &self.ctx;
-        let since = *self.attendance.uncounted_since.get_or_insert(ctx.now);
+        let since = *self.electorate.attendance.uncounted_since.get_or_insert(ctx.now);
         let round_secs = ctx.settings.timing.collect_secs + ctx.settings.timing.fetch_secs;
         let patience = micros(EXCLUDED_ROUNDS * round_secs).max(ctx.allowed_absence() / EXCLUDED_PARTS);
         let wants_work = (!ctx.is_server || ctx.is_idle()) && !ctx.is_waiting && !ctx.is_finished();
         if ctx.now - since < patience || !wants_work || !ctx.chain.is_elector(&ctx.me()) {
             return;
         }
-        if !std::mem::replace(&mut self.attendance.has_warned, true) {
+        if !std::mem::replace(&mut self.electorate.attendance.has_warned, true) {
             tracing::warn!(
                 "no round has counted this peer for a long time, so it may lose its say in the run. See `murmur status`. If other members are shut out too, see `murmur reclaim --help`"
             );
         }
         let mut logbook = ctx.logbook.clone();
-        self.attendance.uncounted_since = Some(ctx.now);
+        self.electorate.attendance.uncounted_since = Some(ctx.now);
         logbook.note_exclusion(&ctx.chain, ctx.time_of_day(), patience, ctx.allowed_absence());
         self.keep_logbook(logbook);
     }
@@ -227,12 +235,13 @@ impl State {
     pub(in crate::protocol) fn take_lapse(&mut self) -> Option<Round> {
         let ctx = &self.ctx;
         let absence = ctx.allowed_absence();
-        let last = self.attendance.proposed;
+        let last = self.electorate.attendance.proposed;
         if last.is_some_and(|(_, at)| ctx.now < at + absence / LAPSES_PER_ABSENCE) {
             return None;
         }
         // Peers are expected to stop after training. And a peer that has run for all this time has had no break.
         let has_stayed = self
+            .electorate
             .attendance
             .attends_since
             .is_some_and(|since| ctx.now >= since + absence);
@@ -240,7 +249,7 @@ impl State {
         let expired = ctx.logbook.expired_round(ctx.time_of_day(), absence, counts_breaks)?;
         let refused = last.and_then(|(round, _)| ctx.chain.lapse_before(round.min(expired)));
         let lapse = refused.or_else(|| ctx.chain.lapse_before(expired))?;
-        self.attendance.proposed = Some((lapse, ctx.now));
+        self.electorate.attendance.proposed = Some((lapse, ctx.now));
         Some(lapse)
     }
 
@@ -248,13 +257,18 @@ impl State {
     /// training has come to meet them, so it waits anew. It also stays for the record that passes their decision about a held end.
     pub(in crate::protocol) fn has_waited_for_electors(&self, now: Micros) -> bool {
         let ctx = &self.ctx;
-        let Some((overdue, attends)) = self.attendance.overdue_since.zip(self.attendance.attends_since) else {
+        let Some((overdue, attends)) = self
+            .electorate
+            .attendance
+            .overdue_since
+            .zip(self.electorate.attendance.attends_since)
+        else {
             return false;
         };
         let wait = micros(ctx.chain.waiting_rounds(&ctx.config) as f64 * ctx.settings.timing.collect_secs);
         now >= overdue + FAREWELL
-            && (self.attendance.has_trained || now >= attends + wait)
-            && self.attendance.released_at.is_none_or(|at| now >= at + wait)
+            && (self.electorate.attendance.has_trained || now >= attends + wait)
+            && self.electorate.attendance.released_at.is_none_or(|at| now >= at + wait)
             && !self.amendments.expects_enactment(ctx, now)
     }
 }

@@ -59,13 +59,19 @@ impl State {
     pub(in crate::protocol) fn on_own_mandate(&mut self, order: Mandate) {
         if order.leader.is_some() {
             // A repetition does not show that the user has seen a later warning.
-            if self.reclaiming.order.replace((order, self.ctx.now)).is_none() {
+            if self
+                .electorate
+                .reclaiming
+                .order
+                .replace((order, self.ctx.now))
+                .is_none()
+            {
                 self.consent_to_release();
             }
         } else {
             let mut logbook = self.ctx.logbook.clone();
             logbook.waive_exclusion(self.ctx.time_of_day());
-            self.protest.waive();
+            self.electorate.protest.waive();
             self.keep_logbook(logbook);
         }
     }
@@ -76,13 +82,16 @@ impl State {
             && Mandate::of(statement).is_some_and(|one| one.reclaims == self.ctx.chain.reclaims())
         {
             let mandate = (message.signer, statement.clone(), message.signature);
-            self.reclaiming.mandates.insert(message.signer, (mandate, self.ctx.now));
+            self.electorate
+                .reclaiming
+                .mandates
+                .insert(message.signer, (mandate, self.ctx.now));
         }
     }
 
     /// The leader that this peer's user has named, until the run is reclaimed.
     pub(in crate::protocol) fn wanted_leader(&self) -> Option<PeerId> {
-        let (order, _) = self.reclaiming.order?;
+        let (order, _) = self.electorate.reclaiming.order?;
         if order.reclaims == self.ctx.chain.reclaims() {
             order.leader
         } else {
@@ -93,14 +102,17 @@ impl State {
     /// Whether this peer leads a reclaim that has no record yet, and so no standing. It takes no other records while the order stands.
     pub(in crate::protocol) fn begins_reclaim(&self) -> bool {
         let chain = &self.ctx.chain;
-        self.reclaiming.order.is_some() && chain.reclaims() > chain.certified().reclaims()
+        self.electorate.reclaiming.order.is_some() && chain.reclaims() > chain.certified().reclaims()
     }
 
     /// Sends this peer's mandate. A leader with enough of them asks for the state at its fork. Called once a second.
     pub(in crate::protocol) fn continue_reclaim(&mut self) {
         let now = self.ctx.now;
-        self.reclaiming.order.take_if(|(_, at)| *at + LIFETIME < now);
-        self.reclaiming.mandates.retain(|_, (_, at)| *at + LIFETIME >= now);
+        self.electorate.reclaiming.order.take_if(|(_, at)| *at + LIFETIME < now);
+        self.electorate
+            .reclaiming
+            .mandates
+            .retain(|_, (_, at)| *at + LIFETIME >= now);
         let Some(leader) = self.wanted_leader() else { return };
         let chain = self.ctx.chain.clone();
         let Ok(mandate) = chain.sign_mandate(&self.ctx.config, &self.ctx.keys, Some(leader)) else {
@@ -110,25 +122,25 @@ impl State {
             return self.out.push(Effect::Send(leader, mandate));
         }
         self.on_mandate(&mandate);
-        if self.reclaiming.awaits_fork || !chain.is_majority(&self.mandates_at(&chain)) {
-            self.reclaiming.waits_since = None;
+        if self.electorate.reclaiming.awaits_fork || !chain.is_majority(&self.mandates_at(&chain)) {
+            self.electorate.reclaiming.waits_since = None;
             return;
         }
         let timing = &self.ctx.settings.timing;
         let patience = PATIENCE.max(micros(timing.collect_secs + timing.fetch_secs));
-        let since = *self.reclaiming.waits_since.get_or_insert(now);
-        let due = (since.max(self.reclaiming.derived_at) + patience).min(since + MAX_WAITS * patience);
+        let since = *self.electorate.reclaiming.waits_since.get_or_insert(now);
+        let due = (since.max(self.electorate.reclaiming.derived_at) + patience).min(since + MAX_WAITS * patience);
         if self.ctx.model.is_some() || now >= due {
-            self.reclaiming.waits_since = None;
-            self.reclaiming.awaits_fork = true;
-            self.reclaiming.is_fork_stale = false;
+            self.electorate.reclaiming.waits_since = None;
+            self.electorate.reclaiming.awaits_fork = true;
+            self.electorate.reclaiming.is_fork_stale = false;
             let worked_on = chain.last_attended_by(&leader).unwrap_or_default().previous();
-            self.out.order_state(self.reclaiming.derived.max(worked_on));
+            self.out.order_state(self.electorate.reclaiming.derived.max(worked_on));
         }
     }
 
     fn mandates_at(&self, fork: &ChainState) -> Vec<wal::Statement> {
-        let all = self.reclaiming.mandates.values().map(|(mandate, _)| mandate);
+        let all = self.electorate.reclaiming.mandates.values().map(|(mandate, _)| mandate);
         all.filter(|one| fork.takes_mandate(self.ctx.me(), one))
             .cloned()
             .collect()
@@ -136,10 +148,10 @@ impl State {
 
     /// Begins the leader's branch at `fork`, if the mandates allow it.
     pub(in crate::protocol) fn on_fork_recalled(&mut self, fork: Option<Arc<ChainState>>) {
-        self.reclaiming.awaits_fork = false;
+        self.electorate.reclaiming.awaits_fork = false;
         let me = self.ctx.me();
         let Some(fork) = fork else { return };
-        if self.reclaiming.is_fork_stale || self.wanted_leader() != Some(me) {
+        if self.electorate.reclaiming.is_fork_stale || self.wanted_leader() != Some(me) {
             return;
         }
         let statement = fork.leader_statement(me);
