@@ -91,7 +91,7 @@ impl ChainState {
     }
 
     /// Returns the state after `record`, and notices for users. The record must follow every rule.
-    pub(crate) fn advance(&self, config: &RunConfig, record: &Record, entries: Entries<'_>) -> (Self, Vec<Notice>) {
+    pub(crate) fn advance(&self, config: &RunConfig, record: &Record, mut entries: Entries<'_>) -> (Self, Vec<Notice>) {
         let (mut next, mut notices) = (self.clone(), Vec::new());
         next.fork = None;
         if !next.has_electorate() {
@@ -118,7 +118,7 @@ impl ChainState {
             record.slot,
             &entries.sums,
             &entries.countersignatures,
-            entries.reports,
+            std::mem::take(&mut entries.reports),
             &mut notices,
         );
         let base = self.assignment_base(record.recovered.as_ref());
@@ -138,7 +138,7 @@ impl ChainState {
             config,
             round,
             self.is_test(config),
-            entries.applications,
+            entries.applications.take(),
             changes,
             &mut notices,
         );
@@ -147,7 +147,7 @@ impl ChainState {
         next.agreed.record = record.hash();
         next.agreed.seed = seed;
         next.remember_record(config);
-        if let Some(enactment) = entries.enactment {
+        if let Some(enactment) = &entries.enactment {
             next.enact(config, enactment.amendment.clone());
             next.follow_decision_on_model(config, self, &enactment.amendment);
             next.follow_opening(config);
@@ -166,18 +166,7 @@ impl ChainState {
             true => next.agreed.speed_tests.clear(),
             false => speed_tests::apply_speed_tests(&mut next, config, record, &mut notices),
         }
-        for request in &entries.resignations {
-            next.apply_resignation(request.member);
-        }
-        if let Some(round) = entries.lapse {
-            next.apply_lapse(round);
-            next.release_end_by_lapse(round);
-        }
-        next.apply_attestations(&entries.attestations, &mut notices);
-        next.update_electorate(config, self, record);
-        next.apply_appeals(config, self, &entries.appeals, &entries.membership, &mut notices);
-        next.update_anchoring(config, self);
-        next.update_spans(config, self, record);
+        next.advance_electorate(config, self, record, &entries, &mut notices);
         next.end_contested_time(config, record);
         next.settle_early(config);
         next.postpone_settlement(config);
@@ -197,7 +186,6 @@ impl ChainState {
     /// have passed, and members that held more than half of the weight at the beginning of this time work here. No
     /// other branch can replace it then (R21).
     fn end_contested_time(&mut self, config: &RunConfig, record: &Record) {
-        self.forget_gone_rivals(config);
         let Some(contested) = &self.agreed.contested else {
             return;
         };

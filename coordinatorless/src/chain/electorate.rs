@@ -40,11 +40,13 @@ use std::cmp::Reverse;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::apply::contribution_of;
+use super::border::Entries;
 use super::membership::members::{MAX_MEMBERS, MemberStatus};
 use super::membership::weights::MAX_VOTERS;
 use super::state::ChainState;
 use crate::config::RunConfig;
 use crate::evm::Address;
+use crate::notice::Notice;
 use crate::types::*;
 use crate::voters::Voters;
 
@@ -281,8 +283,32 @@ impl ChainState {
         self.ledger.set_electorate(&electorate);
     }
 
+    /// Carries out the electorate's share of this state's record, which has followed the state `before`.
+    pub(super) fn advance_electorate(
+        &mut self,
+        config: &RunConfig,
+        before: &Self,
+        record: &Record,
+        entries: &Entries<'_>,
+        notices: &mut Vec<Notice>,
+    ) {
+        for request in &entries.resignations {
+            self.apply_resignation(request.member);
+        }
+        if let Some(round) = entries.lapse {
+            self.apply_lapse(round);
+            self.release_end_by_lapse(round);
+        }
+        self.apply_attestations(&entries.attestations, notices);
+        self.update_electorate(config, before, record);
+        self.apply_appeals(config, before, &entries.appeals, &entries.membership, notices);
+        self.update_anchoring(config, before);
+        self.update_spans(config, before, record);
+        self.forget_gone_rivals(config);
+    }
+
     /// Notes the attendance and the work of this state's record, which has followed the state `before`.
-    pub(super) fn update_electorate(&mut self, config: &RunConfig, before: &Self, record: &Record) {
+    fn update_electorate(&mut self, config: &RunConfig, before: &Self, record: &Record) {
         let Some(mut electorate) = self.ledger.electorate() else {
             return;
         };

@@ -77,7 +77,7 @@ impl ChainState {
     }
 
     /// Notes the returns and the penalties in this state's record, which has followed the state `before`.
-    pub(in crate::chain) fn update_anchoring(&mut self, config: &RunConfig, before: &Self) {
+    pub(super) fn update_anchoring(&mut self, config: &RunConfig, before: &Self) {
         let now = self.agreed.round;
         let earlier = before.ledger.anchoring().unwrap_or_default();
         let has_returned =

@@ -74,7 +74,7 @@ impl ChainState {
     }
 
     /// Carries out the appeals in this state's record, which has followed the state `before`. They overrule an eviction beside them.
-    pub(in crate::chain) fn apply_appeals(
+    pub(super) fn apply_appeals(
         &mut self,
         config: &RunConfig,
         before: &Self,

@@ -101,7 +101,7 @@ impl ChainState {
         )
     }
 
-    pub(in crate::chain) fn apply_resignation(&mut self, member: PeerId) {
+    pub(super) fn apply_resignation(&mut self, member: PeerId) {
         let mut electorate = self.ledger.electorate().unwrap_or_default();
         let worker = electorate.enroll(self, member);
         worker.has_resigned = true;
@@ -112,7 +112,7 @@ impl ChainState {
     }
 
     /// Removes the members that have not attended `round`.
-    pub(in crate::chain) fn apply_lapse(&mut self, round: Round) {
+    pub(super) fn apply_lapse(&mut self, round: Round) {
         let mut electorate = self.ledger.electorate().unwrap_or_default();
         let was_witnessed = electorate.is_third(|one| one.attended >= round);
         electorate.workers.retain(|worker| worker.attended >= round);
@@ -126,7 +126,7 @@ impl ChainState {
     }
 
     /// Stops a contested branch from waiting for former voters that have no say, once the electorate has worked on it for long enough.
-    pub(in crate::chain) fn forget_gone_rivals(&mut self, config: &RunConfig) {
+    pub(super) fn forget_gone_rivals(&mut self, config: &RunConfig) {
         let Some(mut contested) = self.agreed.contested.clone() else {
             return;
         };

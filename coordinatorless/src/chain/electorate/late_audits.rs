@@ -324,7 +324,7 @@ impl ChainState {
     }
 
     /// Carries out the attestations of this state's record. Accusations come last, so that they undo the matches beside them.
-    pub(in crate::chain) fn apply_attestations(&mut self, signed: &[SignedAttestation], notices: &mut Vec<Notice>) {
+    pub(super) fn apply_attestations(&mut self, signed: &[SignedAttestation], notices: &mut Vec<Notice>) {
         let mut all = Unwitnessed::clone(&self.unwitnessed());
         for one in signed {
             if let Some(wait) = &mut all.wait {
@@ -357,7 +357,7 @@ impl ChainState {
     }
 
     /// Adds this state's record to the gaps unless it is witnessed, and shortens the spans. The record has followed the state `before`.
-    pub(in crate::chain) fn update_spans(&mut self, config: &RunConfig, before: &Self, record: &Record) {
+    pub(super) fn update_spans(&mut self, config: &RunConfig, before: &Self, record: &Record) {
         let Some(electors) = self.late_audit_electors() else {
             return;
         };

@@ -142,7 +142,7 @@ impl ChainState {
     }
 
     /// Releases a held end if the lapse of `round` proves that the electors have had their time.
-    pub(in crate::chain) fn release_end_by_lapse(&mut self, round: Round) {
+    pub(in crate::chain::electorate) fn release_end_by_lapse(&mut self, round: Round) {
         if self.held_since().is_some_and(|since| since <= round) {
             let mut all = Unwitnessed::clone(&self.unwitnessed());
             all.dismiss_after(Round(0));
