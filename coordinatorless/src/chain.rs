@@ -11,6 +11,7 @@ pub mod rules;
 mod apply;
 pub(crate) mod border;
 mod checks;
+pub(crate) mod deciders;
 pub(crate) mod electorate;
 mod history;
 mod membership;

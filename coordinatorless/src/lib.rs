@@ -62,6 +62,7 @@ pub mod wire;
 /// Items that only Murmur's other crates need. Like all hidden items, it may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::chain::deciders::Deciders;
     pub use crate::chain::electorate::maintenance::portion_name;
     pub use crate::chain::late_audits::hold::HeldEnd;
     pub use crate::chain::leaves::{SAMPLED_VERDICT_ROUNDS, sample_size};

@@ -198,7 +198,7 @@ impl ChainState {
         if length >= config.membership.finality_rounds && contested.has_majority(works) {
             self.agreed.contested = None;
             // After training, contested points also wait for the electorate's seal.
-            if !(self.has_electorate() && self.is_settled(config)) {
+            if !(self.deciders().seal_the_end() && self.is_settled(config)) {
                 self.ledger.confirm_contested();
             }
         }

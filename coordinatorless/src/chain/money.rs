@@ -6,4 +6,3 @@ pub mod ledger;
 pub(super) mod signing;
 pub(super) mod standing;
 pub mod statements;
-mod without_electorate;

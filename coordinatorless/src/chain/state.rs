@@ -187,7 +187,7 @@ impl ChainState {
         state.follow_opening(config);
         state.update_voters(config);
         state.found_electorate(config);
-        state.agreed.statements.voters = state.signers(config);
+        state.agreed.statements.voters = state.deciders().signers(config);
         state
     }
 

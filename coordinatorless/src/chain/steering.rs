@@ -5,4 +5,3 @@ pub(super) mod batches;
 pub mod charter;
 mod decoded;
 pub mod sets;
-mod without_electorate;

@@ -124,7 +124,7 @@ impl Context {
     pub fn statement_signature(&self) -> Option<Box<EvmSignature>> {
         let signature = self.chain.sign_statement(&self.config, &self.keys)?;
         let is_allowed = self.logbook.locks.allow_signature(&self.chain, &self.config);
-        (is_allowed && !self.chain.would_dispossess(&self.config, &self.me())).then_some(signature)
+        (is_allowed && !self.chain.deciders().would_dispossess(&self.config, &self.me())).then_some(signature)
     }
 
     /// Checks a record, which follows the state `before`, against this peer's own clock.

@@ -240,7 +240,7 @@ impl Voter {
             agreeing.map(|(_, weight)| weight).sum::<u64>() as f64 / total.max(1) as f64
         };
         // The tally is that of the group in which the amendment is furthest from passing.
-        let groups = chain.deciding_groups(first, amendment).into_iter();
+        let groups = chain.deciders().groups(first, amendment).into_iter();
         let voters = groups
             .min_by(|one, other| share(one, true).total_cmp(&share(other, true)))
             .unwrap_or_default();

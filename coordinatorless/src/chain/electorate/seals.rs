@@ -15,6 +15,8 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{MEMORY_SECS, Worker};
+use crate::chain::membership::members::Member;
+use crate::chain::money::ending::Phase;
 use crate::chain::money::statements::Signer;
 use crate::chain::state::ChainState;
 use crate::config::RunConfig;
@@ -198,11 +200,11 @@ impl ChainState {
         Some(Hash::of(&points.to_canonical()))
     }
 
-    /// Whether the open statement is sealed if the members for which `attends` holds attend too. Always true without an electorate.
+    /// Whether the open statement is sealed if the members for which `attends` holds attend too.
     pub(in crate::chain) fn is_sealed_with(&self, attends: impl Fn(&PeerId) -> bool) -> bool {
         let electorate = self.ledger.shared_electorate();
         let is_sealed = |from| electorate.is_quorum(|one| self.has_sealed(one, from) || attends(&one.id));
-        !self.has_electorate() || electorate.signable_from.is_some_and(is_sealed)
+        electorate.signable_from.is_some_and(is_sealed)
     }
 
     fn has_sealed(&self, elector: &Worker, signable_from: Round) -> bool {
@@ -222,6 +224,23 @@ impl ChainState {
         }
         let awaited = electorate.electors().filter(|one| is_awaited(one));
         awaited.map(|one| one.id).collect()
+    }
+
+    /// Whether the run has waited in vain for the electors that must seal its end. It ends when they return, or have lapsed.
+    #[doc(hidden)]
+    pub fn is_overdue(&self, config: &RunConfig) -> bool {
+        self.has_electorate()
+            && (self.has_waited(config) || self.lacks_late_auditors(config) || self.awaits_only_leavers(config))
+            && !self.has_ended(config)
+    }
+
+    /// Whether the end waits only for electors that have signed off, or have long been gone. Nobody expects them within the hour.
+    fn awaits_only_leavers(&self, config: &RunConfig) -> bool {
+        if self.phase(config) != Phase::Waiting || self.agreed.contested.is_some() || self.has_feasible_late_audit() {
+            return false;
+        }
+        let awaited = self.awaited_electors(config);
+        !awaited.is_empty() && awaited.iter().all(|id| self.member(id).is_none_or(Member::has_left))
     }
 
     /// Whether a regroup has begun this branch so lately that the branch may still lose. Signers must not lock themselves to it.

@@ -169,26 +169,9 @@ impl ChainState {
     }
 
     /// Whether the wait for absent members is over.
-    fn has_waited(&self, config: &RunConfig) -> bool {
+    pub(in crate::chain) fn has_waited(&self, config: &RunConfig) -> bool {
         let waited = |after: Round| self.agreed.round.0.saturating_sub(after.0) >= self.waiting_rounds(config);
         self.waits_after(config).is_some_and(waited)
-    }
-
-    /// Whether the run has waited in vain for the electors that must seal its end. It ends when they return, or have lapsed.
-    #[doc(hidden)]
-    pub fn is_overdue(&self, config: &RunConfig) -> bool {
-        self.has_electorate()
-            && (self.has_waited(config) || self.lacks_late_auditors(config) || self.awaits_only_leavers(config))
-            && !self.has_ended(config)
-    }
-
-    /// Whether the end waits only for electors that have signed off, or have long been gone. Nobody expects them within the hour.
-    fn awaits_only_leavers(&self, config: &RunConfig) -> bool {
-        if self.phase(config) != Phase::Waiting || self.agreed.contested.is_some() || self.has_feasible_late_audit() {
-            return false;
-        }
-        let awaited = self.awaited_electors(config);
-        !awaited.is_empty() && awaited.iter().all(|id| self.member(id).is_none_or(Member::has_left))
     }
 
     /// The open statement, if it is the run's last.
@@ -213,7 +196,7 @@ impl ChainState {
             }
         }
         statements.accept(self.agreed.round.next(), false);
-        statements.open.is_none() && self.is_sealed_with(|id| commit(id).is_some())
+        statements.open.is_none() && self.deciders().have_sealed(|id| commit(id).is_some())
     }
 
     /// The commit with which a member shows in an idle round that it is present. It has no signature of a statement yet.
@@ -241,8 +224,8 @@ impl ChainState {
         let Some(settled) = self.settles_in(config).filter(|settled| now >= *settled) else {
             return;
         };
-        let is_sealed = self.is_sealed_with(|_| false);
-        let awaits_majority = self.has_electorate() && self.agreed.contested.is_some();
+        let is_sealed = self.deciders().have_sealed(|_| false);
+        let awaits_majority = self.deciders().seal_the_end() && self.agreed.contested.is_some();
         let is_late = self.has_waited(config) && is_sealed && !awaits_majority;
         let is_last = |open: &OpenStatement| open.statement.round >= settled;
         let was_last = before.agreed.statements.open.as_ref().is_some_and(is_last);
@@ -256,7 +239,7 @@ impl ChainState {
             (statements.voters, statements.open) = (Vec::new(), None);
             self.ledger = self.ledger_to_state(config);
         } else if statements.open.is_some() && is_late {
-            (self.agreed.statements.voters, self.agreed.statements.accepted) = (self.signers(config), now);
+            (self.agreed.statements.voters, self.agreed.statements.accepted) = (self.deciders().signers(config), now);
             self.open_last_statement(config);
         } else if statements.open.is_none() && statements.accepted < now && !is_contested {
             // A statement that opens in the round of an acceptance would look like one of new voters.
@@ -265,7 +248,7 @@ impl ChainState {
     }
 
     fn open_last_statement(&mut self, config: &RunConfig) {
-        let voters: Vec<Signer> = self.signers(config);
+        let voters: Vec<Signer> = self.deciders().signers(config);
         self.agreed.statements.open = Some(OpenStatement {
             statement: self.describe_ledger(config, &voters),
             next_voters: voters,

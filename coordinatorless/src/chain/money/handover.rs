@@ -12,7 +12,7 @@
 //! - **Its voters** are the electors (R44), leavers included. So it is due only if the signers are out of date, or one has resigned.
 //! - A minority that went on alone makes none.
 //!
-//! `without_electorate.rs` has the rules of other runs.
+//! `deciders/present.rs` has the rules of other runs.
 //!
 //! A hand-over pays like any statement. So hand-overs delay nobody's pay, however often they replace the open statement.
 //!
@@ -21,7 +21,6 @@
 //! is below `finality_rounds`.
 
 use super::ledger::Ledger;
-use super::signing::differ;
 use super::statements::{OpenStatement, Signer, Statement, has_quorum, weight_of};
 use crate::chain::membership::members::{Member, MemberStatus};
 use crate::chain::state::ChainState;
@@ -113,13 +112,13 @@ impl ChainState {
     }
 
     /// Whether one of these signers has left, and the living members cannot sign a statement alone.
-    pub(super) fn is_deserted(&self, signers: &[Signer], is_alive: impl Fn(&PeerId) -> bool) -> bool {
+    pub(in crate::chain) fn is_deserted(&self, signers: &[Signer], is_alive: impl Fn(&PeerId) -> bool) -> bool {
         signers.iter().any(|signer| self.has_left(&signer.member))
             && !has_quorum(signers, |id| self.is_active(id) && is_alive(id))
     }
 
     /// Whether one of these signers has left, and a hand-over would replace much of their weight.
-    pub(super) fn is_thinned(&self, signers: &[Signer]) -> bool {
+    pub(in crate::chain) fn is_thinned(&self, signers: &[Signer]) -> bool {
         let is_replaced = |id: &PeerId| {
             self.member(id)
                 .is_none_or(|member| member.has_left() || member.status == MemberStatus::Banned)
@@ -134,11 +133,7 @@ impl ChainState {
         if !self.hands_over(config) || self.is_settled(config) || self.signable_statement(config).is_some() {
             return None;
         }
-        let heirs = if self.has_electorate() {
-            self.heirs_in_electorate(config)?
-        } else {
-            self.heirs_among_present(config)?
-        };
+        let heirs = self.deciders().heirs(config)?;
         let round = self.agreed.round;
         let statement = Statement::of(round, &stated_ledger(config, &self.ledger, round), &heirs);
         Some(OpenStatement::hand_over(
@@ -146,19 +141,6 @@ impl ChainState {
             heirs,
             &self.agreed.statements.voters,
         ))
-    }
-
-    /// Returns the electors, if signers go that have more weight in statements than in the electorate.
-    fn heirs_in_electorate(&self, config: &RunConfig) -> Option<Vec<Signer>> {
-        if self.is_young_branch(config) {
-            return None;
-        }
-        let electors = self.signers(config);
-        let is_outdated = |signers: &[Signer]| {
-            let has_resigned = signers.iter().any(|signer| self.has_resigned(&signer.member));
-            (has_resigned || self.is_thinned(signers)) && differ(signers, &electors)
-        };
-        self.agreed.statements.lists().any(is_outdated).then_some(electors)
     }
 
     /// Whether the members in `leaving` must stay for a hand-over, because the others could not decide the next record
@@ -192,12 +174,5 @@ impl ChainState {
         self.hands_over(config)
             && (self.signable_statement(config).is_some() || self.is_settled(config))
             && lists.any(|signers| self.is_deserted(signers, &is_alive))
-    }
-
-    /// Whether a leaver has signed all that an electorate needs of it. The missing signatures may come days later.
-    pub(crate) fn has_done_its_part(&self, id: &PeerId) -> bool {
-        let statements = &self.agreed.statements;
-        let is_asked = statements.voters.iter().any(|signer| signer.member == *id);
-        self.has_electorate() && (statements.has_signed(id) || !is_asked)
     }
 }

@@ -3,7 +3,6 @@
 use super::ledger::Ledger;
 use super::statements::{OpenStatement, Signer, Statement, has_quorum, signing_address, signing_key};
 use crate::chain::border::signatures;
-use crate::chain::membership::members::MemberStatus;
 use crate::chain::state::ChainState;
 use crate::config::RunConfig;
 use crate::evm::{Address, EvmSignature, Word};
@@ -17,7 +16,7 @@ const PATIENCE: u64 = 7 * 24 * 3600;
 /// Whether a statement must name new voters: more than a twentieth of the weight belongs to voters that are gone, or
 /// more than a sixth of it has moved to others. Otherwise it names the same voters again. Then a contract that was not
 /// shown this statement can still check the next one.
-pub(super) fn differ(before: &[Signer], after: &[Signer]) -> bool {
+pub(in crate::chain) fn differ(before: &[Signer], after: &[Signer]) -> bool {
     let total = |voters: &[Signer]| voters.iter().map(|voter| u128::from(voter.weight)).sum::<u128>();
     let (all_before, all_after) = (total(before), total(after));
     let (mut gone, mut common) = (0, 0);
@@ -35,14 +34,6 @@ pub(super) fn differ(before: &[Signer], after: &[Signer]) -> bool {
 }
 
 impl ChainState {
-    /// The signers that a new statement names: the electors, or in a run without any the voters of the next record.
-    pub(in crate::chain) fn signers(&self, config: &RunConfig) -> Vec<Signer> {
-        if self.has_electorate() {
-            return self.electors_as_signers(config);
-        }
-        self.as_signers(&self.agreed.weights)
-    }
-
     /// Members with these weights, as contracts know them.
     pub(in crate::chain) fn as_signers(&self, weights: &[(PeerId, u64)]) -> Vec<Signer> {
         let signers = weights.iter().filter_map(|(id, weight)| {
@@ -75,7 +66,7 @@ impl ChainState {
         let patience = (PATIENCE / rewards.nominal_round_secs).max(usual.saturating_mul(2));
         let silence = |accepted: Round| now.0.saturating_sub(accepted.0);
         // A lone member can make rounds pass quickly, so these waits end only once the electorate has seen the statement.
-        let is_sealed = self.is_sealed_with(|_| false);
+        let is_sealed = self.deciders().have_sealed(|_| false);
         if is_sealed || self.last_statement(config).is_none() {
             self.agreed.statements.accept(now, false);
         }
@@ -96,10 +87,10 @@ impl ChainState {
         if (!is_due && !is_given_up) || self.awaits_late_audits() {
             return;
         }
-        let mut voters = self.signers(config);
+        let mut voters = self.deciders().signers(config);
         if is_given_up {
             (self.agreed.statements.voters, self.agreed.statements.accepted) = (voters.clone(), now);
-        } else if !self.must_rename(&voters) {
+        } else if !self.deciders().must_rename(&voters) {
             voters.clone_from(&self.agreed.statements.voters);
         }
         self.agreed.statements.open = Some(OpenStatement {
@@ -113,8 +104,7 @@ impl ChainState {
     fn accept_weak_statement(&mut self, patience: u64) {
         let now = self.agreed.round;
         let previous = self.agreed.statements.accepted;
-        // Each such statement costs a contract a week, so frequent lapses would put it ever further behind.
-        let may_hurry = || self.has_lost_quorum_of_signers() && self.contract_backlog() <= patience / 2;
+        let may_hurry = || self.deciders().accept_early(patience);
         if self.agreed.statements.open.is_none() || (now.0.saturating_sub(previous.0) < patience && !may_hurry()) {
             return;
         }
@@ -122,22 +112,6 @@ impl ChainState {
         if self.agreed.statements.open.is_none() {
             self.note_weak_statement(previous, patience);
         }
-    }
-
-    /// Whether a new statement must name these `signers`. Electors that were left out must get their say back when they return.
-    fn must_rename(&self, signers: &[Signer]) -> bool {
-        let named = &self.agreed.statements.voters;
-        differ(named, signers) || (self.has_electorate() && differ(signers, named))
-    }
-
-    /// Whether so many signers have left the electorate without signing that the open statement cannot get two thirds.
-    /// The run then does not wait a week, as contracts do: the signers that this statement names would vanish meanwhile too.
-    fn has_lost_quorum_of_signers(&self) -> bool {
-        let statements = &self.agreed.statements;
-        // A signer that has resigned stays in the list of members until it has handed over.
-        let is_listed = |id: &PeerId| self.member(id).is_some_and(|one| one.status != MemberStatus::Banned);
-        let may_sign = |id: &PeerId| statements.has_signed(id) || self.last_attended_by(id).is_some() || is_listed(id);
-        self.has_electorate() && !has_quorum(&statements.voters, may_sign)
     }
 
     /// Makes a statement about this state, which names `voters` for the next one.
@@ -149,7 +123,7 @@ impl ChainState {
     #[doc(hidden)]
     pub fn ledger_to_state(&self, config: &RunConfig) -> Ledger {
         let mut ledger = self.ledger.clone();
-        if self.has_electorate() && self.is_settled(config) {
+        if self.deciders().seal_the_end() && self.is_settled(config) {
             ledger.confirm_contested();
         }
         ledger
@@ -170,6 +144,12 @@ impl ChainState {
         let mut voters = self.agreed.statements.voters.iter().zip(&open.signed);
         let (voter, _) = voters.find(|(voter, signed)| voter.member == *member && !**signed)?;
         Some((open.statement.digest(&self.agreed.run), voter.address))
+    }
+
+    /// Whether the open statement is accepted if the members for which `signs` holds sign it too.
+    pub(crate) fn would_accept(&self, signs: impl Fn(&PeerId) -> bool) -> bool {
+        let statements = &self.agreed.statements;
+        has_quorum(&statements.voters, |id| signs(id) || statements.has_signed(id))
     }
 
     /// Signs the open statement for this peer, if the members wait for its signature.

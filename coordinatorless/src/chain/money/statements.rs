@@ -93,7 +93,7 @@ pub(in crate::chain) fn weight_of(signers: &[Signer], counts: impl Fn(&PeerId) -
 }
 
 /// Whether the members for which `signs` holds have more than 2/3 of the signers' weight.
-pub(super) fn has_quorum(signers: &[Signer], signs: impl Fn(&PeerId) -> bool) -> bool {
+pub(in crate::chain) fn has_quorum(signers: &[Signer], signs: impl Fn(&PeerId) -> bool) -> bool {
     3 * weight_of(signers, signs) > 2 * weight_of(signers, |_| true)
 }
 

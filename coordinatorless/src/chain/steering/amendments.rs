@@ -233,23 +233,13 @@ impl ChainState {
         sets::check(&present.mix, self.agreed.next_batch, &amendment.set)?;
         let amended = self.settings(first).with(amendment.set.iter().chain(&following))?;
         let typed = amended.to_typed();
-        // A cheat can keep the ballots of an old amendment, and pass it to void the electors' decision (R51). Withdrawals are never due.
-        if self.holds_end() && amendment.earliest <= next && !self.decides_on_model(first, amendment, typed.end_tokens)
-        {
-            return Err(format!(
-                "the run's end waits for a decision about the model, so an amendment must restore an earlier one, accept it, or raise end_tokens above {}",
-                self.model_tokens()
-            ));
-        }
         if amendment.sets(keys::PROTOCOL) && present.protocol.checked_add(1) != Some(amended.protocol) {
             return Err(format!(
                 "protocol {} does not follow protocol {}",
                 amended.protocol, present.protocol
             ));
         }
-        if !self.has_electorate() {
-            self.check_minority_amendment(first, amendment, &typed)?;
-        }
+        self.deciders().check_amendment(first, amendment, &typed)?;
         let known = RunConfig {
             protocol: amended.protocol.min(PROTOCOL),
             ..amended.clone()
@@ -287,38 +277,23 @@ impl ChainState {
 
     /// The members that decide on amendments, with their weights, sorted: the electors (R44), or in a run without any the voters.
     pub fn electorate(&self, first: &RunConfig) -> Vec<(PeerId, u64)> {
-        match self.electors() {
-            Some(electors) => electors.iter().collect(),
-            None => self.ballot_weights(first),
-        }
+        self.deciders().weights(first)
     }
 
-    /// The voters whose ballots count in the next record, sorted. In an idle run, those that have left count too, until they
-    /// lapse. Otherwise the last peer online would own a paused run.
-    fn ballot_weights(&self, first: &RunConfig) -> Vec<(PeerId, u64)> {
+    /// The voters of the next record, sorted. In an idle run, they include the former voters for which `has_say` holds.
+    pub(in crate::chain) fn voters_with_leavers(
+        &self,
+        first: &RunConfig,
+        has_say: impl Fn(&PeerId) -> bool,
+    ) -> Vec<(PeerId, u64)> {
         if self.is_idle(first) {
             let barred = self.barred();
-            let is_gone = |id| self.has_electorate() && !self.is_active(&id) && self.last_attended_by(&id).is_none();
-            let frozen = self.weights_among(first, |member| !barred.contains(&member.id) && !is_gone(member.id));
+            let frozen = self.weights_among(first, |member| !barred.contains(&member.id) && has_say(&member.id));
             if !frozen.is_empty() {
                 return frozen;
             }
         }
         self.agreed.weights.clone()
-    }
-
-    /// The groups that must each pass an amendment: the voters, which must be ready for it, and the electors.
-    /// At a held end, the electors decide alone (R51).
-    #[doc(hidden)]
-    pub fn deciding_groups(&self, first: &RunConfig, amendment: &Amendment) -> Vec<Vec<(PeerId, u64)>> {
-        if self.holds_end() {
-            return vec![self.electorate(first)];
-        }
-        let mut groups = vec![self.ballot_weights(first)];
-        if self.has_electorate() && !self.is_maintenance(first, amendment) {
-            groups.push(self.electorate(first));
-        }
-        groups
     }
 
     /// Whether the members for which `says_yes` holds have the weight to pass an amendment.
@@ -330,7 +305,7 @@ impl ChainState {
         says_yes: impl Fn(&PeerId) -> bool,
     ) -> bool {
         let (part, of) = self.needed_share(first, amendment);
-        self.deciding_groups(first, amendment).iter().all(|group| {
+        self.deciders().groups(first, amendment).iter().all(|group| {
             let weight = |(_, weight): &(PeerId, u64)| u128::from(*weight);
             let total: u128 = group.iter().map(weight).sum();
             let yes: u128 = group.iter().filter(|(id, _)| says_yes(id)).map(weight).sum();
@@ -343,10 +318,8 @@ impl ChainState {
         if amendment.sets(keys::PROTOCOL) {
             // The quorum must survive the loss of all others.
             (5, 6)
-        } else if !self.has_electorate() && self.is_long_idle(first) {
-            (1, 2)
         } else {
-            (2, 3)
+            self.deciders().majority(first)
         }
     }
 
@@ -361,7 +334,7 @@ impl ChainState {
         if amendment.earliest > self.agreed.round.next() || !self.has_enough_ballots(first, amendment, &says_yes) {
             return None;
         }
-        let counted = self.deciding_groups(first, amendment).into_iter().flatten();
+        let counted = self.deciders().groups(first, amendment).into_iter().flatten();
         let agreeing: BTreeSet<PeerId> = counted.map(|(id, _)| id).filter(says_yes).collect();
         Some(agreeing.into_iter().collect())
     }
@@ -409,7 +382,7 @@ impl ChainState {
     /// Puts an amendment into force. This state has counted the work of the amendment's record, and has its round.
     pub(in crate::chain) fn enact(&mut self, first: &RunConfig, amendment: Amendment) {
         let (charter, round) = (self.charter(), self.agreed.round);
-        let (idle_after, frozen) = (self.idle_after(first), self.ballot_weights(first));
+        let (idle_after, frozen) = (self.idle_after(first), self.deciders().ballot_weights(first));
         let discarded = amendment
             .restore
             .map(|old| self.agreed.tokens.saturating_sub(old.tokens));

@@ -88,7 +88,7 @@ impl State {
         locks.follow(&ctx.chain, &ctx.config, &me);
         let is_signer = ctx.chain.agreed.statements.is_signer(&me);
         let backs_other_end = locks.backs_other_end(&ctx.chain, &ctx.config);
-        let withholds = backs_other_end || (is_signer && ctx.chain.would_dispossess(&ctx.config, &me));
+        let withholds = backs_other_end || (is_signer && ctx.chain.deciders().would_dispossess(&ctx.config, &me));
         let is_news = withholds && self.electorate.attendance.withheld_at.is_none();
         if is_news && backs_other_end {
             let remedy = match ctx.config.membership.on_quorum_loss {

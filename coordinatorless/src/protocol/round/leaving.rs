@@ -145,7 +145,7 @@ impl Leaving {
         }
         let is_alive = |id: &PeerId| peers.is_alive(ctx, ctx.now, id);
         let is_awaited = chain.has_left(&me)
-            && !chain.has_done_its_part(&me)
+            && !chain.deciders().release(&me)
             && chain.is_statement_urgent(config, is_alive)
             && chain.has_heirs(config, leavers);
         is_awaited || chain.needs_leavers(config, leavers, is_alive) || !heirs_of_votes(ctx, peers, leavers).is_empty()

@@ -76,7 +76,7 @@ impl ChainState {
     }
 
     /// Returns the absent authors for which the run's end waits.
-    pub(in crate::chain) fn awaited_authors(&self) -> Vec<PeerId> {
+    pub(in crate::chain::electorate) fn awaited_authors(&self) -> Vec<PeerId> {
         match self.unwitnessed().wait {
             Some(Wait {
                 quorum_in: Some(round),
@@ -97,7 +97,7 @@ impl ChainState {
     }
 
     /// Whether the author of a span is present, and so is an elector that has yet to audit it.
-    pub(in crate::chain) fn has_feasible_late_audit(&self) -> bool {
+    pub(in crate::chain::electorate) fn has_feasible_late_audit(&self) -> bool {
         let auditors: Vec<PeerId> = self.active().filter(|id| self.is_elector(id)).collect();
         let has_auditor = |span: &Span| auditors.iter().any(|id| span.unchecked_from(id).is_some());
         let all = self.unwitnessed();
@@ -107,7 +107,7 @@ impl ChainState {
     }
 
     /// Whether the run's end has waited in vain for late auditors.
-    pub(in crate::chain) fn lacks_late_auditors(&self, config: &RunConfig) -> bool {
+    pub(in crate::chain::electorate) fn lacks_late_auditors(&self, config: &RunConfig) -> bool {
         self.unwitnessed()
             .wait
             .as_ref()

@@ -248,7 +248,7 @@ impl Swarm {
 
     /// Returns whether the next record passes an amendment with the ballots of these members.
     pub fn pass(&mut self, amendment: Amendment, members: &[usize]) -> bool {
-        let groups = self.chain.deciding_groups(&self.config, &amendment).concat();
+        let groups = self.chain.deciders().groups(&self.config, &amendment).concat();
         let sign = |at: &usize| Ballot::new(amendment.id(), true).sign(amendment.run, &self.keys[*at]);
         let mut ballots: Vec<_> = members
             .iter()
