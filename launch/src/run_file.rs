@@ -343,7 +343,7 @@ impl RunPlan {
 
     /// Lets the members that are present decide everything, unless the run file says otherwise.
     pub(crate) fn assume_one_owner(&mut self) {
-        if self.rules().has_electorate() {
+        if self.rules().allows_electorate() {
             self.stewards.absence_secs.get_or_insert(0);
         }
     }
@@ -689,7 +689,7 @@ impl RunPlan {
                 // The release of protocol 16 gave some modules another graph, and so may another version of transformers.
                 // The releases before the electorate captured the models of transformers on slower branches.
                 let rules = Rules::of(config.protocol);
-                let had_detours = own.config().is_some() && !rules.has_electorate();
+                let had_detours = own.config().is_some() && !rules.allows_electorate();
                 let may_differ = own.is_published() || had_detours || !rules.has_present_capture();
                 captured::is_same(own.outline(), stored, may_differ)
             }

@@ -250,7 +250,7 @@ impl ChainState {
     /// Sets the first electorate, if the next round's rules have one. Its members are the founders, each with the work of one round,
     /// or after a change of protocol the signers and all members with recent work.
     pub(super) fn found_electorate(&mut self, config: &RunConfig) {
-        if !self.rules(config).has_electorate() || self.typed_settings(config).steering.absence_secs == 0 {
+        if !self.rules(config).allows_electorate() || self.typed_settings(config).steering.absence_secs == 0 {
             return;
         }
         let weights = if self.agreed.round == Round(0) {

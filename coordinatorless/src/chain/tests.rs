@@ -89,7 +89,7 @@ impl Run {
     /// Continues under the rules of this protocol, as if the run had begun with them.
     fn set_protocol(&mut self, protocol: u16) {
         self.config.protocol = protocol;
-        if !Rules::of(protocol).has_electorate() {
+        if !Rules::of(protocol).allows_electorate() {
             let accounts = &mut self.chain.ledger.accounts;
             accounts.retain(|account| account.id != annex::Part::Electorate.id());
         }

@@ -107,7 +107,7 @@ switches! {
     /// Only texts that the run has trained on decide whether its model is ruined, and a sample of them shows overfitting.
     judges_trained_texts since 19;
     /// Absent members keep their say in all that cannot be undone, unless `absence_secs` is 0 (R44 to R46).
-    has_electorate since 19;
+    allows_electorate since 19;
 }
 
 impl Rules {

@@ -343,7 +343,7 @@ impl World {
             absences.add_to(&mut scenario);
         }
         let scenario = &scenario;
-        let absence_secs = if Rules::of(conditions.protocol).has_electorate() {
+        let absence_secs = if Rules::of(conditions.protocol).allows_electorate() {
             conditions.absence_secs
         } else {
             None

@@ -63,11 +63,11 @@ impl<'a> Entry<'a> {
                 .filter(|reports| is_exact(reports_entry(slot.run, reports)))
                 .map(Self::Reports)
                 .ok_or("its reports on sums cannot be read"),
-            Some(kind @ Kind::Attestations) if rules.has_electorate() => content(change, kind)
+            Some(kind @ Kind::Attestations) if rules.allows_electorate() => content(change, kind)
                 .filter(|all| is_exact(attestations_entry(slot.run, all)))
                 .map(Self::Attestations)
                 .ok_or("its attestations cannot be read"),
-            Some(kind @ Kind::Appeals) if rules.has_electorate() => content(change, kind)
+            Some(kind @ Kind::Appeals) if rules.allows_electorate() => content(change, kind)
                 .filter(|all| is_exact(appeals_entry(slot.run, all)))
                 .map(Self::Appeals)
                 .ok_or("its appeals cannot be read"),
@@ -79,10 +79,10 @@ impl<'a> Entry<'a> {
                 .filter(|roster| roster_entry(slot.run, roster) == *change)
                 .map(Self::Roster)
                 .ok_or("its roster cannot be read"),
-            Some(Kind::Resignation) if rules.has_electorate() => resignation(slot.run, change)
+            Some(Kind::Resignation) if rules.allows_electorate() => resignation(slot.run, change)
                 .map(Self::Resignation)
                 .ok_or("its resignation cannot be read"),
-            Some(kind @ Kind::Lapse) if rules.has_electorate() => content(change, kind)
+            Some(kind @ Kind::Lapse) if rules.allows_electorate() => content(change, kind)
                 .filter(|round| lapse_entry(slot.run, *round) == *change)
                 .map(Self::Lapse)
                 .ok_or("its lapse cannot be read"),

@@ -112,7 +112,7 @@ impl<'a> Message<'a> {
                 })))
             }
             Some(Kind::Attestation | Kind::Attestations | Kind::ReceiptRequest | Kind::Receipt)
-                if !rules.has_electorate() =>
+                if !rules.allows_electorate() =>
             {
                 Some(Self::Unknown)
             }
@@ -130,7 +130,7 @@ impl<'a> Message<'a> {
                 opinion.map(Self::Opinion)
             }
             Some(Kind::Resignation | Kind::Lapse | Kind::Appeal | Kind::Appeals | Kind::Verdict)
-                if !rules.has_electorate() =>
+                if !rules.allows_electorate() =>
             {
                 Some(Self::Unknown)
             }

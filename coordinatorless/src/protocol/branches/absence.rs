@@ -184,7 +184,7 @@ impl Absence {
         let survivors = || {
             let mut alive = peers.alive(ctx, now);
             // A voter that has just returned waits itself, and would leave a branch to the newcomers.
-            alive.retain(|id| !ctx.rules().has_electorate() || is_witness(ctx, peers, id) != Some(false));
+            alive.retain(|id| !ctx.rules().allows_electorate() || is_witness(ctx, peers, id) != Some(false));
             alive
         };
         if 2 * absent < ctx.voters.total() || (have_crashed && are_known(ctx, &survivors())) {
