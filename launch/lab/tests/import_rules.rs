@@ -260,6 +260,81 @@ const CONFINED: &[(&str, &[&str], &[&str])] = &[
     ("crate::chain::ChainState", &["coordinatorless/src/chain"], &[]),
 ];
 
+/// The beginnings of the paths of all files that exist for the electorate. They may call all of its methods.
+const ELECTORATE: &[&str] = &[
+    "coordinatorless/src/chain/deciders",
+    "coordinatorless/src/chain/electorate",
+    "coordinatorless/src/node/checks/late_audits.rs",
+    "coordinatorless/src/protocol/electorate",
+    "launch/observer/src/awaited.rs",
+    "launch/observer/src/commands/reclaim.rs",
+    "launch/observer/src/commands/resign.rs",
+];
+
+/// The electorate's methods of `ChainState` that other code may call, by subject. Tests and the simulator do not count. Before you
+/// add one, see whether `Deciders` should answer your question.
+const ELECTORATE_OFFERS: &[&str] = &[
+    // Who decides, and who is there.
+    "deciders has_electorate electors is_elector last_attended_by attended_round weight_since is_witnessed",
+    // The checks of a record.
+    "check_resignation check_lapse check_attestations check_appeals is_suspended",
+    // The step to the next state.
+    "found_electorate advance_electorate anchor_votes appellants",
+    // Disputes.
+    "is_backed upholds_jury can_judge note_unheard leaves_doubt forfeit_work suspect",
+    // Late audits.
+    "unaudited_from derives_from expects_late_audit take_unaudited_grants postpone_settlement awaits_late_audits",
+    // Statements, and the end.
+    "update_seal note_weak_statement awaited_electors is_overdue",
+    // A held end.
+    "holds_end held_end acceptance is_acceptance follow_decision_on_model",
+    // Reclaims.
+    "reclaims reclaimed",
+];
+
+#[test]
+fn other_code_calls_only_what_the_electorate_offers() {
+    let mut methods = BTreeSet::new();
+    let mut callers = BTreeMap::new();
+    let folders = [
+        "coordinatorless/src",
+        "gradient-verify/src",
+        "launch/src",
+        "launch/observer/src",
+    ];
+    for file in folders.iter().flat_map(|folder| rust_files(&root().join(folder))) {
+        let name = file.strip_prefix(root()).unwrap().to_str().unwrap();
+        let source = fs::read_to_string(&file).unwrap();
+        let code = tokens(source.split("\nmod tests {").next().unwrap());
+        if ELECTORATE.iter().any(|start| name.starts_with(start)) {
+            methods.extend(visible_methods(&code, "ChainState"));
+        } else if !name.contains("/tests") && !name.starts_with("coordinatorless/src/sim") {
+            let is_call = |three: &&[&str]| matches!(three, [".", _, "("] | ["ChainState", "::", _]);
+            for call in code.windows(3).filter(is_call) {
+                let method = if call[0] == "." { call[1] } else { call[2] };
+                callers.insert(method.to_owned(), name.to_owned());
+            }
+        }
+    }
+    callers.retain(|method, _| methods.contains(method));
+    for offered in ELECTORATE_OFFERS.iter().flat_map(|line| line.split(' ')) {
+        assert!(
+            callers.remove(offered).is_some(),
+            "no other code calls {offered}, so take it off the list"
+        );
+    }
+    assert!(callers.is_empty(), "these files reach into the electorate: {callers:?}");
+}
+
+/// Returns the names of a type's methods in this code, except the private ones.
+fn visible_methods(code: &[&str], owner: &str) -> Vec<String> {
+    let starts = (0..code.len()).filter(|at| code[*at..].starts_with(&["impl", owner, "{"]));
+    let blocks = starts.map(|at| &code[at..at + item_len(&code[at..])]);
+    let heads = blocks.flat_map(|block| block.windows(3));
+    let visible = heads.filter(|three| matches!(three, ["pub" | ")", "fn", _]));
+    visible.map(|three| three[2].to_owned()).collect()
+}
+
 #[test]
 fn confined_code_stays_in_its_place() {
     for (code, folders, exceptions) in CONFINED {
