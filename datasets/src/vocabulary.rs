@@ -621,4 +621,6 @@ fn pieces(mut text: &str) -> Vec<&str> {
 }
 
 #[cfg(test)]
+mod released;
+#[cfg(test)]
 mod tests;
