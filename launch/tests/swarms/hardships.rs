@@ -231,9 +231,14 @@ verdict_rounds = 16
 snapshot_rounds = 4
 "#;
 
-/// A peer hides its data from auditors and is then switched off. The others report it, although it cannot answer any
-/// more. It also loses points, which tests in `coordinatorless` check: this model is too small to earn a point in a
-/// round.
+/// The number of crashes for which a new member has an excuse.
+const FIRST_EXCUSES: usize = 4;
+/// The number of rounds in which the audits of `AUDITED` end, and the voters settle their disputes.
+const ROUNDS_TO_SETTLE: usize = 24;
+
+/// A peer hides its data from auditors and is then switched off, again and again. Once it has no excuse left, the others
+/// report it, although it cannot answer any more. It also loses points, which tests in `coordinatorless` check: this
+/// model is too small to earn a point in a round.
 #[test]
 #[ignore = "nightly"]
 fn a_peer_that_hid_its_data_and_is_gone_is_reported_and_nobody_else_is() {
@@ -241,13 +246,7 @@ fn a_peer_that_hid_its_data_and_is_gone_is_reported_and_nobody_else_is() {
     let home = home.path();
     common::run_file(home, "audited", AUDITED);
     let long_steps = "--set=training.batch_sequences=16";
-    // Later protocols excuse a member's first four crashes.
-    let no_excuses = "--set=protocol=17";
-    let a = up(
-        home,
-        "a",
-        &["new", "run.toml", "--unsafe-economics", long_steps, no_excuses],
-    );
+    let a = up(home, "a", &["new", "run.toml", "--unsafe-economics", long_steps]);
     wait(home, "a", &["round>=1"]);
     let ticket = String::from_utf8(murmur(home, &["ticket", "--dir", "a"]).stdout).unwrap();
     let others = ["b", "c"].map(|name| up(home, name, &["join", ticket.trim()]));
@@ -255,19 +254,23 @@ fn a_peer_that_hid_its_data_and_is_gone_is_reported_and_nobody_else_is() {
     wait(home, "d", &["members>=4", "tokens>=1"]);
     let gone = id(home, "d");
     drop(d);
-    // From now on, peer `d` hides its accumulators (what a member has learned but not sent yet). It is killed before an
-    // auditor counts that as a refusal.
-    let d = up(home, "d", &["peer", "--cheat", "hide"]);
-    // About a third of its rounds get no auditor.
-    for _ in 0..5 {
-        counts_again(home, "d", &gone);
+    let mut crashes = 0;
+    while common::events(home, "a", "unpaid").is_empty() {
+        assert!(crashes < 2 * FIRST_EXCUSES, "{crashes} crashes were excused");
+        // Peer `d` hides its accumulators (what a member has learned but not sent yet). It is killed before an auditor
+        // counts that as a refusal.
+        let d = up(home, "d", &["peer", "--cheat", "hide"]);
+        // About a third of its rounds get no auditor.
+        for _ in 0..4 {
+            counts_again(home, "d", &gone);
+        }
+        drop(d);
+        crashes += 1;
+        common::wait_for_rounds(home, "a", ROUNDS_TO_SETTLE);
     }
-    drop(d);
-
-    let secs = until(home, "it is reported", 150, || {
-        !common::events(home, "a", "unpaid").is_empty()
-    });
-    println!("reported {secs:.1} s after it was gone");
+    println!("reported after {crashes} crashes");
+    // The crash of the honest peer may have used up one excuse.
+    assert!(crashes >= FIRST_EXCUSES, "crash {crashes} was not excused");
     for line in common::events(home, "a", "unpaid") {
         assert_eq!(
             (&line["member"], line["finding"].as_str()),

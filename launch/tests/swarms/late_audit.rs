@@ -82,6 +82,10 @@ fn friends_roll_back_a_training_that_a_cheat_has_finished_alone() {
         assert_eq!(ends_within(&mut peer.0, 60), Some(0));
     }
     common::leave(home, "owl", owl);
+    let id_of = |name| events(home, name, "started")[0]["peer"].as_str().unwrap().to_owned();
+    let show = ["ledger", "show", "--json", "--member", &id_of("owl"), "--dir", "owl"];
+    // These are its final and its provisional points.
+    let honest_points = json(&murmur(home, &show))["points"].as_u64().unwrap();
     let mut cheat = up(home, "owl", &["peer", "--cheat", "data"]);
     while events(home, "owl", "run_ended").is_empty() {
         let rounds = decided(home, "owl").len();
@@ -120,11 +124,11 @@ fn friends_roll_back_a_training_that_a_cheat_has_finished_alone() {
     assert_eq!(events(home, "a", "amendment_passed").len(), 1);
     // The cheat keeps the points of its honest evening that have vested, but gets none for its night.
     let points = |name| {
-        let id = events(home, name, "started")[0]["peer"].clone();
         let members = payout()["members"].as_array().unwrap().clone();
-        let own = members.iter().find(|one| one["id"] == id);
+        let own = members.iter().find(|one| one["id"] == id_of(name));
         own.map_or(0, |one| one["points"].as_u64().unwrap())
     };
+    assert!(points("owl") <= honest_points, "{honest_points}: {}", payout());
     assert!(names.iter().all(|name| points(name) > points("owl")), "{}", payout());
     assert!(murmur(home, &["ledger", "verify", "--dir", "c"]).status.success());
 }
