@@ -116,6 +116,11 @@ impl Ledger {
         self.fail_by(rewards.into(), id, round, tokens, times)
     }
 
+    #[deprecated(note = "merges witnessed work with other work; `ChainState::apply` merges grants itself")]
+    pub fn merge_old_grants(&mut self, rewards: &RewardConfig, settled: Round, contested_from: Option<Round>) {
+        self.merge_grants_by(rewards, settled, contested_from, |_, _| ());
+    }
+
     #[deprecated(note = "takes a damaged part for an absent one; use `ChainState::charter` or `guest_list`")]
     pub fn annex<T: Canonical>(&self, part: Part) -> Option<T> {
         annex::decode(&self.get(&part.id())?.address)

@@ -220,8 +220,9 @@ impl ChainState {
         let open = self.agreed.disputes.iter().map(|open| open.round);
         let settled = open.fold(auditable, Round::min);
         let unattended_from = (attended < now).then(|| attended.next());
+        let kinds = self.grant_kinds(config);
         self.ledger
-            .merge_old_grants(&config.rewards, settled, contested_from.or(unattended_from));
+            .merge_grants_by(&config.rewards, settled, contested_from.or(unattended_from), kinds);
         let waiting = self.ledger.members().filter(|account| !account.provisional.is_empty());
         // An open run can never drop an account with final points, so these wait for the minimum of work, or for the end (R39).
         let shortfall = self.shortfall(config);
@@ -234,7 +235,7 @@ impl ChainState {
         drop(shortfall);
         // The end also lets the points of rounds vest that the electorate has not attended. They are contested until it seals them.
         let contested_from = contested_from.unwrap_or(now.next()).min(attended.next());
-        let unaudited = self.take_unaudited_grants(is_end);
+        let unaudited = self.take_unaudited_grants(config, is_end);
         self.ledger.vest(&config.rewards, due, Some(contested_from), |id| {
             needed.get(id).copied().unwrap_or(0)
         });

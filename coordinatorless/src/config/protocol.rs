@@ -108,6 +108,8 @@ switches! {
     judges_trained_texts since 19;
     /// Absent members keep their say in all that cannot be undone, unless `absence_secs` is 0 (R44 to R46).
     allows_electorate since 19;
+    /// The points of witnessed rounds stay apart from those that await late audits, and are paid without them (R47).
+    pays_witnessed_work since 20;
 }
 
 impl Rules {

@@ -283,7 +283,9 @@ const ELECTORATE_OFFERS: &[&str] = &[
     // Disputes.
     "is_backed upholds_jury can_judge note_unheard leaves_doubt forfeit_work suspect",
     // Late audits.
-    "unaudited_from derives_from expects_late_audit take_unaudited_grants postpone_settlement awaits_late_audits",
+    "unaudited_from derives_from expects_late_audit postpone_settlement awaits_late_audits",
+    // The points that wait for them.
+    "grant_kinds take_unaudited_grants",
     // Statements, and the end.
     "update_seal note_weak_statement awaited_electors is_overdue",
     // A held end.

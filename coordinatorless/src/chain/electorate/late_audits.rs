@@ -8,6 +8,7 @@
 //! The work of a suspect also enters its span, while too few electors are online to convict it.
 //!
 //! Silence has no penalty, but peers keep the data for a limited time. Work that is still not cleared then is not paid.
+//! The member's witnessed work is paid all the same ([`grants`]).
 //!
 //! The run's end [waits](wait) for late audits, and is [held](hold) if much of the model stays unverified.
 //!
@@ -15,6 +16,7 @@
 //! Late audits do not cover sums by slice. `receipts.rs` pays for them.
 
 mod gaps;
+mod grants;
 pub(crate) mod hold;
 mod unverified;
 mod wait;
@@ -26,7 +28,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub(crate) use self::gaps::{Gap, Gaps, witnessed_snapshot};
 use self::unverified::Unverified;
 use super::receipts::{Bounties, Receipt, reached_by_a_third};
-use crate::chain::money::ledger::{Account, Grant, REQUIRED_PROOFS};
+use crate::chain::money::ledger::REQUIRED_PROOFS;
 use crate::chain::state::ChainState;
 use crate::chain::violation::RuleViolation;
 use crate::config::RunConfig;
@@ -64,6 +66,10 @@ impl Span {
         let from = matched.map_or(self.first, |(_, until)| until.next());
         let has_accused = self.accusations.iter().any(|(id, _)| id == auditor);
         (from <= self.last && *auditor != self.member && !has_accused).then_some(from)
+    }
+
+    fn covers(&self, gaps: &Gaps, round: Round) -> bool {
+        (self.first..=self.last).contains(&round) && gaps.contains(round)
     }
 
     pub fn accused(&self) -> impl Iterator<Item = Round> {
@@ -166,9 +172,7 @@ impl Unwitnessed {
 
     /// Whether a late audit may replay this round of a member.
     pub fn may_audit(&self, member: &PeerId, round: Round) -> bool {
-        self.span(member)
-            .is_some_and(|span| (span.first..=span.last).contains(&round))
-            && self.gaps.contains(round)
+        self.span(member).is_some_and(|span| span.covers(&self.gaps, round))
     }
 
     fn add_round<'a>(&mut self, config: &RunConfig, now: Round, work: impl Iterator<Item = &'a Contribution>) {
@@ -385,7 +389,7 @@ impl ChainState {
             }
             all.spans.retain_mut(|span| {
                 if self.has_pay_at_stake(span) {
-                    return self.shorten_span(span, &all.gaps, &electors, expired, &mut all.abandoned);
+                    return self.shorten_span(config, span, &all.gaps, &electors, expired, &mut all.abandoned);
                 }
                 all.abandoned.absorb(&all.gaps, std::mem::take(&mut span.unverified));
                 // A lone member's jury can void invented work. Verdicts on it must earn nothing afterwards either.
@@ -413,22 +417,29 @@ impl ChainState {
     /// Drops the rounds of a span that are cleared or `expired`. Returns whether the span is still needed.
     fn shorten_span(
         &mut self,
+        config: &RunConfig,
         span: &mut Span,
         gaps: &Gaps,
         electors: &Voters,
         expired: Round,
         abandoned: &mut Unverified,
     ) -> bool {
-        let account = self.ledger.open(span.member);
         if let Some(until) = span.cleared_until(electors) {
             if !span.matches.is_empty() {
+                let account = self.ledger.open(span.member);
                 account.proofs = account.proofs.max(REQUIRED_PROOFS);
             }
             span.begin_after(until, gaps);
         } else if span.first <= expired {
             // A merged grant has the last round that it pays for.
-            let round = account.provisional[first_waiting(account, span)].round;
-            self.ledger.void(span.member, round);
+            let lost = self
+                .unaudited_grants(config, span, gaps)
+                .first()
+                .map(|grant| grant.round);
+            if let Some(round) = lost {
+                self.ledger.void(span.member, round);
+            }
+            let round = lost.unwrap_or(span.last);
             span.bounties = Bounties::default();
             // Penalties may have taken the grants before this one, also those of work that has not expired.
             abandoned.absorb(gaps, span.unverified.within(gaps, expired.next(), round));
@@ -449,34 +460,10 @@ impl ChainState {
             .any(|round| (span.first..=span.last).contains(&round))
     }
 
-    /// Takes the grants that must not vest out of their accounts. The caller puts them back. Later grants wait too, since a
-    /// conviction would take them, except at the end of the run.
-    pub(in crate::chain) fn take_unaudited_grants(&mut self, is_end: bool) -> Vec<(PeerId, Vec<Grant>)> {
-        let all = self.unwitnessed();
-        let take = |span: &Span| {
-            let account = self.ledger.open(span.member);
-            let first = first_waiting(account, span);
-            let mut next = span.first;
-            let waits = |grant: &mut Grant| {
-                // A merged grant pays for all rounds since the grant before it.
-                let from = std::mem::replace(&mut next, grant.round.next()).min(grant.round);
-                let mut unaudited = all.gaps.within(from, grant.round.min(span.last));
-                !is_end || from == span.first || unaudited.next().is_some()
-            };
-            (span.member, account.provisional.extract_if(first.., waits).collect())
-        };
-        all.spans.iter().map(take).collect()
-    }
-
     /// Writes the part only if it has changed, so that a run without gaps has none.
     fn keep_unwitnessed(&mut self, all: &Unwitnessed) {
         if *all != *self.unwitnessed() {
             self.ledger.set_unwitnessed(all);
         }
     }
-}
-
-/// Returns the position of an account's first grant that waits for its span.
-fn first_waiting(account: &Account, span: &Span) -> usize {
-    account.provisional.partition_point(|grant| grant.round < span.first)
 }

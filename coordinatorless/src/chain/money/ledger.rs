@@ -223,24 +223,30 @@ impl Ledger {
 
     /// Merges the grants of each span of rounds (`SPANS`), if they are from before the round `settled`: no audit can
     /// question them any more. Points earned from round `contested_from` on are contested (their payout is not final,
-    /// R21) and stay separate from earlier ones.
-    pub fn merge_old_grants(&mut self, rewards: &RewardConfig, settled: Round, contested_from: Option<Round>) {
-        let span = (rewards.vesting_rounds / SPANS).max(1);
-        let place = |grant: &Grant| {
-            (
-                grant.round.0 / span,
-                contested_from.is_some_and(|since| grant.round >= since),
-            )
-        };
-        for account in &mut self.accounts {
-            account.provisional.dedup_by(|next, grant| {
-                let together = next.round < settled && place(next) == place(grant);
-                if together {
-                    grant.round = next.round;
-                    grant.points = grant.points.saturating_add(next.points);
+    /// R21) and stay separate from earlier ones. So do grants of another `kind`, of which two may alternate.
+    pub(crate) fn merge_grants_by<K: PartialEq>(
+        &mut self,
+        rewards: &RewardConfig,
+        settled: Round,
+        contested_from: Option<Round>,
+        kind: impl Fn(&PeerId, Round) -> K,
+    ) {
+        for Account { id, provisional, .. } in &mut self.accounts {
+            let place = |grant: &Grant| {
+                let is_contested = contested_from.is_some_and(|since| grant.round >= since);
+                (merged_from(rewards, grant.round), is_contested, kind(id, grant.round))
+            };
+            let mut at = 1;
+            while let Some(grant) = provisional.get(at).filter(|grant| grant.round < settled) {
+                let own = place(grant);
+                match (at.saturating_sub(2)..at).rfind(|earlier| place(&provisional[*earlier]) == own) {
+                    Some(earlier) => {
+                        provisional[at].points = provisional[at].points.saturating_add(provisional[earlier].points);
+                        provisional.remove(earlier);
+                    }
+                    None => at += 1,
                 }
-                together
-            });
+            }
         }
     }
 
@@ -356,6 +362,12 @@ impl Ledger {
         account.last_strike = now;
         account.strikes
     }
+}
+
+/// The first round whose grant may be merged into that of `round`.
+pub(in crate::chain) fn merged_from(rewards: &RewardConfig, round: Round) -> Round {
+    let span = (rewards.vesting_rounds / SPANS).max(1);
+    Round(round.0 / span * span)
 }
 
 /// The liveness multiplier of a member that was rewarded for this much time, in millionths: `1 + ln(1 + hours/12)/5`,

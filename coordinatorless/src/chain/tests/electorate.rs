@@ -10,6 +10,7 @@ mod reclaim;
 mod search;
 mod swarm;
 mod volunteers;
+mod witnessed_pay;
 
 use self::swarm::{Exit, Swarm};
 use super::*;

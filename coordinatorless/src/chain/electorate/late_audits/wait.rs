@@ -3,7 +3,8 @@
 //! Points vest when all spans are cleared, or when a quorum and the authors of large spans have attended, and no audit has gone on
 //! for the usual wait.
 
-use super::{Span, Unwitnessed, Wait, first_waiting};
+use super::grants::first_waiting;
+use super::{Span, Unwitnessed, Wait};
 use crate::chain::state::ChainState;
 use crate::config::RunConfig;
 use crate::types::*;
