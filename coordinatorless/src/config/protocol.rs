@@ -110,6 +110,8 @@ switches! {
     allows_electorate since 19;
     /// The points of witnessed rounds stay apart from those that await late audits, and are paid without them (R47).
     pays_witnessed_work since 20;
+    /// An elector that has only waited for absent voters was not shut out, and so accepts a lapse (R48).
+    tells_waiting_from_exclusion since 20;
 }
 
 impl Rules {

@@ -6,7 +6,7 @@
 //! - A peer proposes a lapse, or votes for it, only if a mark proves that the absence is long enough.
 //! - A peer refuses a decided record if a mark proves that its lapse is early. So a returning member never follows a chain that has
 //!   dropped it before its time.
-//! - A peer also refuses its own lapse, and large ones of others, if it was online, but no record counted it (R48). That lasts
+//! - A peer also refuses its own lapse, and large ones of others, if it was online beside the voters, but no record counted it (R48). That lasts
 //!   until records have counted it for nearly as long, or its user overrules it. A quorum can overrule it for the lapse of others.
 //! - A peer refuses every lapse at a held end, if it has seen enough ballots for an amendment that has not passed (R51).
 
