@@ -175,6 +175,7 @@ struct Driver {
     straggler: watch::Sender<Option<Straggler>>,
     awaited_voters: watch::Sender<Vec<PeerId>>,
     lacks_source: watch::Sender<bool>,
+    refused_lapse: watch::Sender<Option<String>>,
     /// Number of notices that were lost because the event log was too slow.
     lost_notices: u64,
     /// The last [`Notice::Advanced`]: the last record that was applied to the model.
@@ -198,6 +199,7 @@ pub struct NodeBuilder {
     straggler: watch::Sender<Option<Straggler>>,
     awaited_voters: watch::Sender<Vec<PeerId>>,
     lacks_source: watch::Sender<bool>,
+    refused_lapse: watch::Sender<Option<String>>,
     is_server: bool,
     stands_by: bool,
     goes_on_alone: bool,
@@ -218,6 +220,7 @@ impl NodeBuilder {
             straggler: watch::Sender::default(),
             awaited_voters: watch::Sender::default(),
             lacks_source: watch::Sender::default(),
+            refused_lapse: watch::Sender::default(),
             is_server: false,
             stands_by: false,
             goes_on_alone: false,
@@ -283,6 +286,12 @@ impl NodeBuilder {
     #[doc(hidden)]
     pub fn lacks_source(self, lacks_source: watch::Sender<bool>) -> Self {
         Self { lacks_source, ..self }
+    }
+
+    /// Sets the receiver of the reason why this peer does not follow a lapse that the others have decided.
+    #[doc(hidden)]
+    pub fn refused_lapse(self, refused_lapse: watch::Sender<Option<String>>) -> Self {
+        Self { refused_lapse, ..self }
     }
 
     /// Lets the caller see the peers on their way, and lets a founder wait for them.
@@ -436,6 +445,7 @@ impl Driver {
             straggler: builder.straggler,
             awaited_voters: builder.awaited_voters,
             lacks_source: builder.lacks_source,
+            refused_lapse: builder.refused_lapse,
             lost_notices: 0,
             last: None,
             linger,

@@ -190,6 +190,11 @@ impl Reporter {
         self.checkup.lacks_source.clone()
     }
 
+    /// Returns the sender with which the node says why it does not follow a lapse.
+    pub fn refused_lapse(&self) -> watch::Sender<Option<String>> {
+        self.checkup.refused_lapse.clone()
+    }
+
     /// Reports until all senders of `notices` are gone. Returns the event log, so that the caller can write its
     /// last line.
     pub async fn run(

@@ -43,6 +43,8 @@ pub(in crate::protocol) struct Attendance {
     released_at: Option<Micros>,
     /// This peer's last proposal of a lapse, and its time.
     proposed: Option<(Round, Micros)>,
+    /// The hash of the record whose certified successor this peer's logbook has last refused, and the reason.
+    refused: Option<(Hash, String)>,
 }
 
 impl State {
@@ -232,6 +234,20 @@ impl State {
         let mut logbook = ctx.logbook.clone();
         logbook.note_exclusion(&ctx.chain, ctx.time_of_day(), patience, ctx.allowed_absence());
         self.keep_logbook(logbook);
+    }
+
+    /// Keeps the `reason` for which this peer has refused the record after its last one, if it comes from the logbook.
+    pub(in crate::protocol) fn note_refusal(&mut self, record: &Record, reason: &str) {
+        let ctx = &self.ctx;
+        if ctx.check_clock(&ctx.chain, record).is_err_and(|own| own == reason) {
+            self.electorate.attendance.refused = Some((ctx.chain.agreed.record, reason.to_owned()));
+        }
+    }
+
+    /// The reason why this peer does not follow a lapse that the others have decided.
+    pub(crate) fn refused_lapse(&self) -> Option<String> {
+        let (parent, reason) = self.electorate.attendance.refused.as_ref()?;
+        (*parent == self.ctx.chain.agreed.record).then(|| reason.clone())
     }
 
     /// Notes that the electors have decided about a held end, so that the voters cannot end the run without that decision (R51).

@@ -313,7 +313,10 @@ impl State {
             let state = match sync::check_next(&self.ctx, &self.peers, &self.absence, &base, &decided) {
                 Ok(Some(state)) => state,
                 Ok(None) => return,
-                Err(reason) => return self.out.reject(from, "record", reason),
+                Err(reason) => {
+                    self.note_refusal(&decided.record, &reason);
+                    return self.out.reject(from, "record", reason);
+                }
             };
 
             if state.agreed.branch != self.ctx.chain.agreed.branch {

@@ -85,6 +85,7 @@ impl Parts {
             straggler: reporter.straggler(),
             awaited_voters: reporter.awaited_voters(),
             lacks_source: reporter.lacks_source(),
+            refused_lapse: reporter.refused_lapse(),
             dropped_audits: compute.dropped_audits,
         };
         let (notices_sender, notices) = mpsc::channel(4096);
@@ -143,6 +144,7 @@ pub struct NodeExtras {
     straggler: watch::Sender<Option<Straggler>>,
     awaited_voters: watch::Sender<Vec<PeerId>>,
     lacks_source: watch::Sender<bool>,
+    refused_lapse: watch::Sender<Option<String>>,
     dropped_audits: mpsc::Receiver<AuditTask>,
 }
 
@@ -159,6 +161,7 @@ impl NodeExtras {
             .going_on_alone(!shared.machine.invocation.awaits_voters())
             .awaited_voters(self.awaited_voters)
             .lacks_source(self.lacks_source)
+            .refused_lapse(self.refused_lapse)
             .lobby(shared.lobby.clone())
             .dropped_audits(self.dropped_audits)
     }

@@ -49,6 +49,8 @@ pub struct Checkup {
     unhindered_at: Instant,
     /// Whether the last attempt to fetch the model's data has failed.
     pub lacks_source: watch::Sender<bool>,
+    /// The reason why this peer does not follow a lapse that the others have decided.
+    pub refused_lapse: watch::Sender<Option<String>>,
     /// The settings of a peer that stands by in a rest.
     standby: Option<OwnSettings>,
     /// Says for whom the run waits before its first round.
@@ -83,6 +85,7 @@ impl Checkup {
             awaited_voters: watch::Sender::default(),
             unhindered_at: Instant::now(),
             lacks_source: watch::Sender::default(),
+            refused_lapse: watch::Sender::default(),
             standby: (shared.role == Role::Standby).then(|| local.clone()),
             gathering: None,
             has_decided: false,
@@ -151,6 +154,8 @@ impl Checkup {
         } else {
             all.list.extend(self.of_missing_updates(node, Cause::Stalled));
         }
+        let refused = self.refused_lapse.borrow().clone();
+        all.list.extend(refused.map(|reason| votes::refusal(node, &reason)));
         let disk = disk_health(&self.dir);
         all.list
             .extend(disk.map(|disk| Kind::DiskFull.with(Cause::DiskFull, disk.text)));

@@ -8,6 +8,7 @@ use coordinatorless::config::{QuorumLoss, RunConfig};
 use coordinatorless::names::Names;
 use coordinatorless::node::NodeStatus;
 use coordinatorless::types::PeerId;
+use observer::health::Cause;
 use observer::output::{count, quoted};
 
 use super::conditions::{Condition, Kind};
@@ -79,6 +80,15 @@ pub fn lacking_updates(chain: &ChainState, config: &RunConfig) -> String {
     } else {
         text.to_owned()
     }
+}
+
+/// Says that this peer stays behind the others, because it refuses their next record for this `reason`.
+pub fn refusal(node: &NodeStatus, reason: &str) -> Condition {
+    let round = node.chain.agreed.round;
+    let text = format!(
+        "This peer stays at round {round}, and does not train. It refuses the others' next record, because {reason}."
+    );
+    Kind::RefusesLapse.with(Cause::Stalled, text)
 }
 
 /// Returns the voters from before a minority's branch that have not joined it, if theirs could still replace it.
