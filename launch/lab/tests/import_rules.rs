@@ -285,7 +285,7 @@ const ELECTORATE_OFFERS: &[&str] = &[
     // Late audits.
     "unaudited_from derives_from expects_late_audit postpone_settlement awaits_late_audits",
     // The points that wait for them.
-    "grant_kinds take_unaudited_grants",
+    "grant_kinds take_unaudited_grants unaudited_points",
     // Statements, and the end.
     "update_seal note_weak_statement awaited_electors is_overdue",
     // A held end.

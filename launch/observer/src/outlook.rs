@@ -98,9 +98,12 @@ fn why_waiting(chain: &ChainState, config: &RunConfig, account: &Account) -> Str
             .to_owned()
     } else if let Some(round) = chain.unaudited_from(&account.id) {
         let outlook = if chain.has_ended(config) {
-            "the run has ended before they could audit that work"
+            "the run has ended before they could audit that work".to_owned()
         } else {
-            "these points wait until they have audited that work. Keep this peer online for them"
+            let at_stake = count(chain.unaudited_points(config, &account.id), "point");
+            format!(
+                "these points wait until they have audited that work. Keep this peer online for them, or it loses {at_stake}"
+            )
         };
         format!("this peer has worked from round {round} on while most members were away, and {outlook}")
     } else if missing > 0 {

@@ -44,9 +44,16 @@ impl Driver {
                 "the other members have too few votes to sign payouts without this peer; start it again to resume them";
             self.notice(Notice::Warning(text.to_owned()));
         }
-        if is_due && !finished && self.state.chain().unaudited_from(&self.state.id()).is_some() {
-            let text = "some work of this peer still awaits its audit; start it again before the run ends, so that this work is paid";
-            self.notice(Notice::Warning(text.to_owned()));
+        if is_due && !finished {
+            let points = self
+                .state
+                .chain()
+                .unaudited_points(&self.context.config.run, &self.state.id());
+            if points > 0 {
+                self.notice(Notice::Warning(format!(
+                    "the work for {points} of this peer's points still awaits its audit; start it again before the run ends, or that work is not paid"
+                )));
+            }
         }
         is_due
     }

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::ledger::state_after;
 use crate::outbox::Outbox;
-use crate::output::{print_json, quoted, usage};
+use crate::output::{count, print_json, quoted, usage};
 use crate::peer_dir::{DirArg, is_in_use};
 
 /// The command waits for the time of this many rounds, and for at least [`LEAST_WAIT`].
@@ -36,6 +36,7 @@ pub fn run(args: &ResignArgs) -> Result<()> {
         )));
     }
     let keys = dir.key()?;
+    let config = dir.run_config()?;
     let mut chain = state_after(&dir, None)?;
     if !chain.has_resigned(&keys.id()) {
         let refusal = |why| {
@@ -44,10 +45,17 @@ pub fn run(args: &ResignArgs) -> Result<()> {
             ))
         };
         let message = chain.sign_resignation(&keys).map_err(refusal)?;
+        let unaudited = chain.unaudited_points(&config, &keys.id());
+        if unaudited > 0 {
+            eprintln!(
+                "This member has {} for work without a witness, which awaits an audit. The run's end does not wait for a member that has resigned, so that work is not paid if its peer stops before the audit.",
+                count(unaudited, "point")
+            );
+        }
         Outbox::of(dir.path()).resign(&message)?;
         eprintln!("Waiting for the round that records the resignation.");
     }
-    let round_secs = chain.typed_settings(&dir.run_config()?).timing.collect_secs;
+    let round_secs = chain.typed_settings(&config).timing.collect_secs;
     let deadline = Instant::now() + LEAST_WAIT.max(Duration::from_secs_f64(WAIT_ROUNDS * round_secs));
     while !chain.has_resigned(&keys.id()) {
         if Instant::now() >= deadline {
@@ -58,11 +66,20 @@ pub fn run(args: &ResignArgs) -> Result<()> {
         std::thread::sleep(POLL);
         chain = state_after(&dir, None)?;
     }
+    let unaudited = chain.unaudited_points(&config, &keys.id());
     if args.json {
-        return print_json(&json!({ "id": keys.id(), "round": chain.agreed.round }));
+        let unaudited = u64::try_from(unaudited).unwrap_or(u64::MAX);
+        return print_json(&json!({ "id": keys.id(), "round": chain.agreed.round, "unaudited_points": unaudited }));
     }
-    println!(
-        "This member has resigned. It keeps its points, and the others decide without it. Stop the peer with Ctrl-C."
-    );
+    if unaudited > 0 {
+        println!(
+            "This member has resigned, and the others decide without it. It loses {} unless the absent electors audit its work. Ask them to start their peers, and keep this one running while `murmur status` asks for that.",
+            count(unaudited, "point")
+        );
+    } else {
+        println!(
+            "This member has resigned. It keeps its points, and the others decide without it. Stop the peer with Ctrl-C."
+        );
+    }
     Ok(())
 }

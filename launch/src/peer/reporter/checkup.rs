@@ -198,7 +198,7 @@ impl Checkup {
         let found = [
             self.gathering.as_ref().map(|text| Kind::Gathering.harmless(text)),
             self.of_standby(),
-            ending::of_removed(node, &self.me),
+            ending::of_removed(node, config, &self.me),
             ending::of_onlooker(node, config, self.place, is_stuck).or_else(of_member),
         ];
         let mut all: Conditions = found.into_iter().flatten().collect();

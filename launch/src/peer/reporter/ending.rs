@@ -8,7 +8,7 @@ use coordinatorless::node::NodeStatus;
 use coordinatorless::types::PeerId;
 use observer::end::unverified_in_words;
 use observer::health::{Cause, time};
-use observer::output::quoted;
+use observer::output::{quoted, thousands};
 use observer::peer_dir::PeerDir;
 use observer::place::Place;
 
@@ -92,12 +92,18 @@ pub fn of_ruin(node: &NodeStatus, context: &RunContext, dir: &PeerDir, losses: &
 }
 
 /// Returns the health of the peer `me` if an amendment has removed it.
-pub fn of_removed(node: &NodeStatus, me: &PeerId) -> Option<Condition> {
-    let text = "The members have removed this peer from the run by vote. It keeps its points, but trains and earns no more, so you can stop it.";
-    node.chain
-        .barred()
-        .contains(me)
-        .then(|| Kind::Removed.with(Cause::Removed, text))
+pub fn of_removed(node: &NodeStatus, config: &RunConfig, me: &PeerId) -> Option<Condition> {
+    if !node.chain.barred().contains(me) {
+        return None;
+    }
+    let except = match node.chain.unaudited_points(config, me) {
+        0 => String::new(),
+        points => format!(", except {} for work that no late audit has cleared", thousands(points)),
+    };
+    let text = format!(
+        "The members have removed this peer from the run by vote. It keeps its points{except}, but trains and earns no more, so you can stop it."
+    );
+    Some(Kind::Removed.with(Cause::Removed, text))
 }
 
 fn is_short_of_members(node: &NodeStatus) -> bool {
