@@ -1,6 +1,7 @@
 //! The reasons for which a run's points wait, and until when: absent electors, and an unverified model.
 
 use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
 use chrono::{DateTime, Local};
@@ -40,8 +41,18 @@ pub(crate) struct UnverifiedModel {
 
 /// Returns the Unix time from which a peer proposes the lapse of `round`.
 fn lapse_time(logbook: &Logbook, chain: &ChainState, config: &RunConfig, round: Round) -> Option<u64> {
-    let absence_secs = chain.typed_settings(config).steering.absence_secs;
-    Some(logbook.time_of(round)? / SECOND + absence_secs)
+    let absence = chain
+        .typed_settings(config)
+        .steering
+        .absence_secs
+        .saturating_mul(SECOND);
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .ok()?
+        .as_micros()
+        .try_into()
+        .ok()?;
+    Some(logbook.lapse_time(round, now, absence, chain.is_trained(config))? / SECOND)
 }
 
 fn local_time(unix_secs: u64) -> Option<String> {

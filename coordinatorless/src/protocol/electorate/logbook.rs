@@ -231,6 +231,21 @@ impl Logbook {
         expired.map(|mark| mark.round)
     }
 
+    /// Returns the time of day from which this peer proposes the lapse of `round`, if it runs from `now` on.
+    pub fn lapse_time(&self, round: Round, now: Micros, absence: Micros, counts_breaks: bool) -> Option<Micros> {
+        let since = self.time_of(round)?;
+        let mut due = since.saturating_add(absence);
+        let mut earlier = since;
+        let marks = self.marks.iter().filter(|mark| mark.round >= round);
+        for time in marks.map(|mark| mark.time).chain([now]) {
+            if earlier < due && !counts_breaks {
+                due = due.saturating_add(time.saturating_sub(earlier).saturating_sub(absence / BREAK_PARTS));
+            }
+            earlier = earlier.max(time);
+        }
+        Some(due)
+    }
+
     /// Whether a mark proves that the members which have not attended `round` have been away for long enough.
     pub(crate) fn confirms_lapse(&self, round: Round, now: Micros, absence: Micros) -> bool {
         self.time_of(round).is_some_and(|time| is_old(time, now, absence))
@@ -290,6 +305,20 @@ mod tests {
         assert_eq!(logbook.expired_round(500 * HOUR, ABSENCE, true), Some(Round(10)));
         let evenings = attended((0..=100).filter(|hour| hour % 24 <= 4));
         assert_eq!(evenings.expired_round(100 * HOUR, ABSENCE, false), Some(Round(28)));
+    }
+
+    #[test]
+    fn the_announced_time_of_a_lapse_moves_with_a_long_break() {
+        let due =
+            |logbook: &Logbook, now, counts_breaks| logbook.lapse_time(Round(0), now * HOUR, ABSENCE, counts_breaks);
+        let before = attended(0..=10);
+        assert_eq!(due(&before, 20, false), Some(72 * HOUR));
+        assert_eq!(due(&before, 500, true), Some(72 * HOUR));
+        assert_eq!(due(&before, 500, false), Some(538 * HOUR));
+        let after = attended((0..=10).chain(500..=537));
+        assert_eq!(due(&after, 537, false), Some(538 * HOUR));
+        assert_eq!(after.expired_round(538 * HOUR - 1, ABSENCE, false), None);
+        assert_eq!(after.expired_round(538 * HOUR, ABSENCE, false), Some(Round(0)));
     }
 
     #[test]
