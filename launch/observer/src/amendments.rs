@@ -9,6 +9,7 @@ use coordinatorless::notice::printable;
 use coordinatorless::types::{Hash, PeerId};
 use serde::{Deserialize, Serialize};
 
+use crate::awaited::{AwaitedMember, ballots_in_words};
 use crate::health::time;
 use crate::output::{quoted, usage};
 use crate::peer_dir::{read_whole, write_whole};
@@ -83,6 +84,10 @@ pub struct OpenAmendment {
     pub votes_at: Option<f64>,
     /// The reason why this peer cannot vote yes.
     pub refusal: Option<String>,
+    /// The members whose ballots the amendment still needs, the heaviest first.
+    #[doc(hidden)]
+    #[serde(default)]
+    pub awaited: Vec<AwaitedMember>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -217,7 +222,8 @@ impl OpenAmendment {
             (None, None, None) => format!("To vote: {} (or no)", command("yes")),
         };
         let [yes, no, needed] = [self.yes, self.no, self.needed].map(|share| 100.0 * share);
-        format!("{yes:.0}% yes and {no:.0}% no; it needs more than {needed:.0}%. {own}")
+        let wait = ballots_in_words(&self.awaited, dir).map_or(String::new(), |text| text + " ");
+        format!("{yes:.0}% yes and {no:.0}% no; it needs more than {needed:.0}%. {wait}{own}")
     }
 }
 

@@ -1,28 +1,190 @@
-//! The reasons for which a run's points wait, and until when: absent electors, and an unverified model.
+//! The reasons for which a run's points and amendments wait, and until when: absent members, and an unverified model.
 
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use anyhow::Result;
 use chrono::{DateTime, Local};
 use coordinatorless::chain::ChainState;
+use coordinatorless::chain::amendments::Amendment;
 use coordinatorless::config::RunConfig;
 use coordinatorless::internal::Logbook;
 use coordinatorless::names::Names;
 use coordinatorless::store::Store;
 use coordinatorless::types::{PeerId, Round, SECOND};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::names::NameColumn;
+use crate::names::{NameColumn, label};
 use crate::output::{count, quoted};
 
-#[derive(Serialize)]
-pub(crate) struct AwaitedElector {
+/// A sentence names at most this many members.
+const NAMED: usize = 3;
+
+/// A member for which points or an amendment wait.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct AwaitedMember {
     id: PeerId,
-    /// The member's part of the electorate, from 0 to 1.
+    /// The member's part of the weight that decides, from 0 to 1.
     share: f64,
-    /// The earliest Unix time at which this peer goes on without the member; `None` if it has not worked since the member went.
+    pub is_absent: bool,
+    /// The earliest Unix time at which this peer goes on without the member; `None` if the member is no absent elector, or if this peer
+    /// has not worked since the member went.
     lapses_at: Option<u64>,
+}
+
+/// One peer's knowledge of who is away, and since when.
+pub struct Absences<'a> {
+    store: &'a Store,
+    chain: &'a ChainState,
+    config: &'a RunConfig,
+    /// Read only if somebody is awaited. Without it, no time is known.
+    logbook: OnceCell<Option<Logbook>>,
+}
+
+impl<'a> Absences<'a> {
+    pub fn new(store: &'a Store, chain: &'a ChainState, config: &'a RunConfig) -> Self {
+        Self {
+            store,
+            chain,
+            config,
+            logbook: OnceCell::new(),
+        }
+    }
+
+    /// Returns the Unix time from which this peer proposes the lapse of `round`.
+    fn lapse_time(&self, round: Round) -> Option<u64> {
+        let absence = self
+            .chain
+            .typed_settings(self.config)
+            .steering
+            .absence_secs
+            .saturating_mul(SECOND);
+        let now = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .ok()?
+            .as_micros()
+            .try_into()
+            .ok()?;
+        let is_trained = self.chain.is_trained(self.config);
+        let logbook = self.logbook.get_or_init(|| Logbook::read(self.store).ok()).as_ref()?;
+        Some(logbook.lapse_time(round, now, absence, is_trained)? / SECOND)
+    }
+
+    fn member_lapses_at(&self, id: &PeerId) -> Option<u64> {
+        self.lapse_time(self.chain.last_attended_by(id)?.next())
+    }
+
+    /// Returns the electors for which points wait, the heaviest first.
+    pub fn of_points(&self) -> Vec<AwaitedMember> {
+        let Some(electors) = self.chain.electors() else {
+            return Vec::new();
+        };
+        let describe = |id: PeerId| AwaitedMember {
+            id,
+            share: electors.weight_of(&id) as f64 / electors.total() as f64,
+            is_absent: !self.chain.is_active(&id),
+            lapses_at: self.member_lapses_at(&id),
+        };
+        heaviest_first(self.chain.awaited_electors(self.config).into_iter().map(describe))
+    }
+
+    /// Returns the members for whose `ballots` an amendment waits, the heaviest first. `alive` are the members that this peer hears.
+    pub fn of_amendment(
+        &self,
+        amendment: &Amendment,
+        ballots: &BTreeMap<PeerId, bool>,
+        alive: &[PeerId],
+    ) -> Vec<AwaitedMember> {
+        let (part, of) = self.chain.needed_share(self.config, amendment);
+        let mut shares = BTreeMap::new();
+        for group in self.chain.deciders().groups(self.config, amendment) {
+            let weight = |ballot: Option<&bool>| -> u128 {
+                let members = group.iter().filter(|(id, _)| ballots.get(id) == ballot);
+                members.map(|(_, weight)| u128::from(*weight)).sum()
+            };
+            let (yes, undecided) = (weight(Some(&true)), weight(None));
+            let total = yes + undecided + weight(Some(&false));
+            let passes = |weight: u128| weight * u128::from(of) > total * u128::from(part);
+            if !passes(yes + undecided) {
+                return Vec::new();
+            }
+            if !passes(yes) {
+                // The electors come last, so their shares count for members that also vote.
+                let awaited = group.iter().filter(|(id, _)| !ballots.contains_key(id));
+                shares.extend(awaited.map(|(id, weight)| (*id, *weight as f64 / total as f64)));
+            }
+        }
+        heaviest_first(shares.into_iter().map(|(id, share)| {
+            let is_absent = !alive.contains(&id);
+            AwaitedMember {
+                id,
+                share,
+                is_absent,
+                lapses_at: self.member_lapses_at(&id).filter(|_| is_absent),
+            }
+        }))
+    }
+
+    /// Describes the model if it holds the run's end.
+    pub(crate) fn unverified_model(&self) -> Option<UnverifiedModel> {
+        let held = self.chain.held_end(self.config)?;
+        Some(UnverifiedModel {
+            tokens: held.unverified_tokens,
+            model_tokens: self.chain.model_tokens(),
+            sound_round: held.sound_round,
+            main_author: held.main_author,
+            accepted_at: self.lapse_time(held.since),
+        })
+    }
+}
+
+fn heaviest_first(members: impl Iterator<Item = AwaitedMember>) -> Vec<AwaitedMember> {
+    let mut members: Vec<AwaitedMember> = members.collect();
+    members.sort_by(|one, other| other.share.total_cmp(&one.share));
+    members
+}
+
+/// Names the heaviest of these members, each with its share, and says until when an absent one is awaited.
+fn in_words(awaited: &[AwaitedMember], dir: &Path) -> String {
+    let names = Names::read(dir);
+    let describe = |member: &AwaitedMember| {
+        let absence = match member.lapses_at.and_then(local_time) {
+            Some(time) => format!(", awaited until {time}"),
+            None if member.is_absent => ", absent".to_owned(),
+            None => String::new(),
+        };
+        let who = label(member.id, names.get(&member.id));
+        format!("{who}, with {:.0}% of the weight{absence}", 100.0 * member.share)
+    };
+    let mut words: Vec<String> = awaited.iter().take(NAMED).map(describe).collect();
+    if awaited.len() > NAMED {
+        words.push(format!(
+            "and {}",
+            count((awaited.len() - NAMED) as u64, "further member")
+        ));
+    }
+    words.join("; ")
+}
+
+/// Says for whom the points of the peer in `dir` wait, until when, and what ends the wait sooner.
+pub fn points_in_words(awaited: &[AwaitedMember], dir: &Path) -> Option<String> {
+    (!awaited.is_empty()).then(|| {
+        format!(
+            "Final points wait for {}. To end the wait sooner, ask them to run `murmur join` while this peer runs.",
+            in_words(awaited, dir)
+        )
+    })
+}
+
+/// Says the same of an amendment.
+pub fn ballots_in_words(awaited: &[AwaitedMember], dir: &Path) -> Option<String> {
+    let advice = if awaited.iter().any(|member| member.is_absent) {
+        " To end the wait sooner, ask them to run `murmur join` and to vote."
+    } else {
+        ""
+    };
+    (!awaited.is_empty()).then(|| format!("It waits for {}.{advice}", in_words(awaited, dir)))
 }
 
 /// A final model with so much unverified work that the run's end waits for a vote.
@@ -39,40 +201,9 @@ pub(crate) struct UnverifiedModel {
     accepted_at: Option<u64>,
 }
 
-/// Returns the Unix time from which a peer proposes the lapse of `round`.
-fn lapse_time(logbook: &Logbook, chain: &ChainState, config: &RunConfig, round: Round) -> Option<u64> {
-    let absence = chain
-        .typed_settings(config)
-        .steering
-        .absence_secs
-        .saturating_mul(SECOND);
-    let now = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .ok()?
-        .as_micros()
-        .try_into()
-        .ok()?;
-    Some(logbook.lapse_time(round, now, absence, chain.is_trained(config))? / SECOND)
-}
-
 fn local_time(unix_secs: u64) -> Option<String> {
     let time = DateTime::from_timestamp(unix_secs.try_into().ok()?, 0)?;
     Some(time.with_timezone(&Local).format("%Y-%m-%d %H:%M").to_string())
-}
-
-/// Describes the model if it holds the end of the run of the peer in `dir`.
-pub(crate) fn unverified_model(dir: &Path, chain: &ChainState, config: &RunConfig) -> Result<Option<UnverifiedModel>> {
-    let Some(held) = chain.held_end(config) else {
-        return Ok(None);
-    };
-    let logbook = Logbook::read(&Store::open_read_only(dir)?)?;
-    Ok(Some(UnverifiedModel {
-        tokens: held.unverified_tokens,
-        model_tokens: chain.model_tokens(),
-        sound_round: held.sound_round,
-        main_author: held.main_author,
-        accepted_at: lapse_time(&logbook, chain, config, held.since),
-    }))
 }
 
 /// Prints why the end waits, until when, and the two amendments that release it.
@@ -107,27 +238,8 @@ pub(crate) fn print_unverified(dir: &Path, model: &UnverifiedModel) {
     );
 }
 
-/// Returns the electors that the peer in `dir` waits for, the heaviest first.
-pub(crate) fn awaited_electors(dir: &Path, chain: &ChainState, config: &RunConfig) -> Result<Vec<AwaitedElector>> {
-    let Some(electors) = chain.electors() else {
-        return Ok(Vec::new());
-    };
-    let logbook = Logbook::read(&Store::open_read_only(dir)?)?;
-    let describe = |id: PeerId| {
-        let attended = chain.last_attended_by(&id).unwrap_or_default();
-        AwaitedElector {
-            id,
-            share: electors.weight_of(&id) as f64 / electors.total() as f64,
-            lapses_at: lapse_time(&logbook, chain, config, attended.next()),
-        }
-    };
-    let mut awaited: Vec<AwaitedElector> = chain.awaited_electors(config).into_iter().map(describe).collect();
-    awaited.sort_by(|one, other| other.share.total_cmp(&one.share));
-    Ok(awaited)
-}
-
 /// Prints whose signatures are missing, until when, and what the user can do.
-pub(crate) fn print_awaited(dir: &Path, awaited: &[AwaitedElector]) {
+pub(crate) fn print_awaited(dir: &Path, awaited: &[AwaitedMember]) {
     println!(
         "Points become final when members with more than 2/3 of the recent work have signed, and those with unaudited work have come. These signatures are missing:"
     );

@@ -68,6 +68,9 @@ pub struct RunEnded {
     /// Whether the last statement can still come, when absent members return or lapse.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_members: bool,
+    /// Says for whom the last points wait, until when, and what ends the wait sooner; absent unless they wait for electors.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wait: Option<String>,
     /// An upper bound on the model's tokens that no audit has verified; absent unless the last points wait for that reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unverified_tokens: Option<u64>,
@@ -100,6 +103,7 @@ impl RunEnded {
             contested: !chain.has_ended_for_good(config),
             model_root: model.filter(|(round, _)| *round > trained).map(|(_, root)| root),
             awaits_members,
+            wait: None,
             unverified_tokens: chain.held_end(config).map(|held| held.unverified_tokens),
             ruin: None,
             repairs: repairs::of_charter(&chain.charter(), config),
@@ -141,6 +145,8 @@ impl RunEnded {
         }
         if let Some(tokens) = self.unverified_tokens {
             text += &format!(" {}", unverified_in_words(tokens));
+        } else if let Some(wait) = &self.wait {
+            text += &format!(" The last points are not final yet. {wait} `murmur payout` lists every share.");
         } else if self.awaits_members {
             text += " Members with a third of the recent work, or with unaudited work, are absent, so the last points are not final yet. `murmur payout` lists every share, and says whose signatures are missing and how to get them.";
         } else if self.contested {

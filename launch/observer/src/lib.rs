@@ -42,7 +42,8 @@ pub mod about;
 pub mod allowance;
 pub mod amendments;
 pub mod arguments;
-mod awaited;
+#[doc(hidden)]
+pub mod awaited;
 pub mod carried;
 pub mod commands;
 mod compat;

@@ -1,6 +1,6 @@
-//! Members' names in the tables of a terminal.
+//! Members' names in sentences, and in the tables of a terminal.
 
-use coordinatorless::names::Names;
+use coordinatorless::names::{Name, Names};
 use coordinatorless::types::PeerId;
 use ratatui::text::Span;
 
@@ -51,6 +51,15 @@ impl<'a> NameColumn<'a> {
             0 => String::new(),
             width => " ".repeat(1 + width),
         }
+    }
+}
+
+/// Returns a peer's short id, after its name if it has one.
+#[doc(hidden)]
+pub fn label(id: PeerId, name: Option<&Name>) -> String {
+    match name {
+        Some(name) if *name != Name::default() => format!("{name} ({})", id.short()),
+        _ => id.short(),
     }
 }
 

@@ -6,6 +6,7 @@ use coordinatorless::config::RunConfig;
 use coordinatorless::types::PeerId;
 use serde::{Deserialize, Serialize};
 
+use crate::awaited::AwaitedMember;
 use crate::health::time;
 use crate::output::{count, thousands};
 use crate::peer_dir::json_file;
@@ -27,6 +28,9 @@ pub struct Outlook {
     /// Points that are not final yet, and the reason.
     pub waiting_points: u64,
     pub waiting_reason: Option<String>,
+    /// The electors for which the run's points wait, the heaviest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub awaited: Vec<AwaitedMember>,
     /// Absent until the peer has asked the other members.
     pub text: Option<Copies>,
     /// Whether `murmur rest` works for this peer.

@@ -269,6 +269,7 @@ class RunEnded(TypedDict):
     unproven_points: int
     contested: bool
     awaits_members: NotRequired[bool]
+    wait: NotRequired[str]
     unverified_tokens: NotRequired[int]
     model_root: NotRequired[str]
     ruin: NotRequired[str]

@@ -41,6 +41,15 @@ class _Amendment(TypedDict):
     restore: RestoredModel | None
 
 
+class AwaitedMember(TypedDict):
+    """A member for which an amendment or the final points wait. `lapses_at` is the Unix time from which the run goes on without it."""
+
+    id: str
+    share: float
+    is_absent: bool
+    lapses_at: int | None
+
+
 class OpenAmendment(_Amendment):
     earliest: int
     expires: int
@@ -50,6 +59,7 @@ class OpenAmendment(_Amendment):
     vote: bool | None
     votes_at: float | None
     refusal: str | None
+    awaited: list[AwaitedMember]
 
 
 class PassedAmendment(_Amendment):

@@ -15,6 +15,7 @@ use coordinatorless::store::Store;
 use coordinatorless::types::{Hash, PeerId, Round};
 use coordinatorless::wire::{Keys, Scheme};
 use observer::amendments::{Amendments, OpenAmendment};
+use observer::awaited::ballots_in_words;
 use observer::events::now;
 use observer::outbox::Outbox;
 use observer::output::{count, describe, print_json, quoted, usage};
@@ -222,6 +223,11 @@ impl Signer {
                 id.short(),
                 printable(refusal)
             );
+        }
+        let awaited = open.map_or(&[][..], |open| &open.awaited);
+        if json && awaited.iter().any(|member| member.is_absent) {
+            let wait = ballots_in_words(awaited, self.dir.path()).unwrap_or_default();
+            eprintln!("Amendment {} is open. {wait}", id.short());
         }
         match json {
             true => print_json(&json!({ "id": id, "open": open, "passed": passed }))?,

@@ -9,13 +9,16 @@ use coordinatorless::names::Names;
 use coordinatorless::net::Net;
 use coordinatorless::node::{Lobby, NodeStatus, Straggler};
 use coordinatorless::notice::Notice;
+use coordinatorless::store::Store;
 use coordinatorless::ticket::PeerAddr;
 use coordinatorless::types::{Finding, Hash, PeerId, Round, RunId, SignedVerdict};
 use observer::amendments::AmendmentEvent;
+use observer::awaited::Absences;
 use observer::events::{
     Diagnosed, Entry, Event, EventLog, FileEval, ModelMetrics, OwnStatus, RoundTrained, Stage, Status, StatusFile, now,
 };
 use observer::health::{Cause, Diagnosis};
+use observer::names::label;
 use observer::news::event_line;
 use observer::outlook::Outlook;
 use observer::output::{Bytes, Progress, quoted};
@@ -32,7 +35,6 @@ mod checkup;
 mod conditions;
 mod ending;
 mod gathering;
-mod label;
 mod length;
 mod pace;
 mod sets;
@@ -47,7 +49,6 @@ use self::announcer::Announcer;
 use self::checkup::Checkup;
 pub(super) use self::ending::ASK_THE_OTHERS;
 use self::gathering::Gathering;
-use self::label::label;
 use self::sets::SetReport;
 use self::status::{Averages, IDLE_ROUNDS, gflops, members, points, share, ticket};
 use self::tokens::ModelTokens;
@@ -103,6 +104,7 @@ pub struct Reporter {
     sizing: sizing::Sizing,
     length: length::Length,
     learning: Learning,
+    store: Arc<Store>,
     model_tokens: ModelTokens,
     sets: SetReport,
     checkup: Checkup,
@@ -143,6 +145,7 @@ impl Reporter {
             sizing: Default::default(),
             length: Default::default(),
             learning: Learning::new(&context),
+            store: shared.peer.store.clone(),
             model_tokens: ModelTokens::new(shared.peer.store.clone()),
             sets: SetReport::open(&dir),
             checkup: Checkup::new(shared),
@@ -683,6 +686,7 @@ impl Reporter {
         let mut outlook = Outlook {
             text: copying::copies(&self.context).filter(|_| trains),
             can_rest: self.invocation.can_rest(),
+            awaited: Absences::new(&self.store, chain, &self.context.config).of_points(),
             ..Outlook::of(chain, &self.context.config, &self.me, self.checkup.place)
         };
         if votes::may_yield(chain) || !self.checkup.awaited_voters.borrow().is_empty() {

@@ -24,6 +24,7 @@ use coordinatorless::protocol::{Consent, OpenAmendment as Open};
 use coordinatorless::types::{Hash, Micros, PeerId, Round, micros};
 use futures::FutureExt;
 use observer::amendments::{AmendmentEvent, Amendments, Motion, OpenAmendment, PassedAmendment};
+use observer::awaited::Absences;
 use observer::events::now;
 use observer::outbox::Outbox;
 use observer::output::describe;
@@ -135,7 +136,10 @@ impl Voter {
             let vote = self.vote(chain, one, followed, elapsed)?;
             // The node gets a new ballot only after this update.
             one.ballots.extend(vote.map(|yes| (self.setup.keys.id(), yes)));
-            shown.open.push(self.describe(chain, &settings, one, vote, followed));
+            let mut described = self.describe(chain, &settings, one, vote, followed);
+            let absences = Absences::new(&self.setup.store, chain, &context.config);
+            described.awaited = absences.of_amendment(&one.amendment, &one.ballots, &node.alive);
+            shown.open.push(described);
         }
         shown.passed = self.passed(chain);
         let open: Vec<Hash> = open.iter().map(|one| one.id).collect();

@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 
 use self::collect::ContractCommand;
 use super::ledger::{balances_after, points, state_after, vesting_terms_of};
-use crate::awaited::{awaited_electors, print_awaited, print_unverified, unverified_model};
+use crate::awaited::{Absences, print_awaited, print_unverified};
 use crate::end::{RunEnded, after_round};
 use crate::names::NameColumn;
 use crate::outlook::Outlook;
@@ -79,8 +79,10 @@ fn table(args: &TableArgs) -> Result<()> {
     if args.round.is_none() && dir.protocol_8().is_none() {
         let chain = state_after(&dir, Some(round))?;
         let config = dir.run_config()?;
-        awaited = awaited_electors(dir.path(), &chain, &config)?;
-        unverified = unverified_model(dir.path(), &chain, &config)?;
+        let store = Store::open_read_only(dir.path())?;
+        let absences = Absences::new(&store, &chain, &config);
+        awaited = absences.of_points();
+        unverified = absences.unverified_model();
     }
     let is_waiting = !awaited.is_empty() || unverified.is_some();
     let expected = shares(&ledger, |account| account.vested + account.provisional_points());

@@ -6,6 +6,7 @@ use coordinatorless::config::{ConfigError, PROTOCOL, RunConfig};
 use coordinatorless::node::NodeStatus;
 use coordinatorless::store::Store;
 use coordinatorless::types::{Hash, Round};
+use observer::awaited::{Absences, points_in_words};
 use observer::end::RunEnded;
 use observer::events::{Entry, Event, EventLog};
 use observer::output::{describe, exit_code, quoted, ruined};
@@ -47,6 +48,8 @@ impl Summary {
             let end = RunEnded::of(&last.chain, config, &shared.peer.keys.id(), model);
             if let Some(mut end) = end.filter(|end| !can_wait(shared.machine.phase(), end)) {
                 end.ruin = ruin.take();
+                let awaited = Absences::new(&shared.peer.store, &last.chain, config).of_points();
+                end.wait = points_in_words(&awaited, shared.peer.dir.path());
                 end.write(shared.peer.dir.path())?;
                 log.log(Entry::RunEnded(end))?;
                 progress = if shared.peer.local.is_server() {

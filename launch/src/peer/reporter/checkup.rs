@@ -12,13 +12,13 @@ use coordinatorless::notice::Missed;
 use coordinatorless::types::PeerId;
 use observer::events::now;
 use observer::health::{Cause, Diagnosis, Facts, Reason, disk_health, explain, explain_missed};
+use observer::names::label;
 use observer::peer_dir::{OwnSettings, PeerDir};
 use observer::place::Place;
 use observer::rest::{Traffic, due};
 use tokio::sync::watch;
 
 use super::conditions::{Condition, Conditions, Kind};
-use super::label::label;
 use super::pace::{Pace, Signs};
 use super::verdicts::Verdicts;
 use super::{ending, votes};

@@ -58,7 +58,11 @@ pub fn health(node: &NodeStatus, config: &RunConfig, lacks_votes: bool, dir: &Pa
         Phase::Auditing => "finish their audits".to_owned(),
         Phase::Waiting if is_short_of_members(node) || !node.chain.awaited_electors(config).is_empty() => {
             let secs = node.chain.waiting_rounds(config) as f64 * node.chain.typed_settings(config).timing.collect_secs;
-            format!("wait up to {} for absent members", time(secs))
+            format!(
+                "wait up to {} for absent members{}",
+                time(secs),
+                votes::absent_at_end(node, config, dir)
+            )
         }
         _ => "sign the final points".to_owned(),
     };

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use coordinatorless::node::{Arrival, Caller, Lobby};
 use coordinatorless::types::PeerId;
+use observer::names::label;
 use observer::output::Progress;
 
-use super::label::label;
 use crate::peer::waiting::has_keyboard;
 
 /// The most callers that one text names.

@@ -9,10 +9,10 @@ use coordinatorless::names::Names;
 use coordinatorless::node::NodeStatus;
 use coordinatorless::types::PeerId;
 use observer::health::Cause;
+use observer::names::label;
 use observer::output::{count, quoted};
 
 use super::conditions::{Condition, Kind};
-use super::label::label;
 
 /// A message names at most this many members.
 const NAMED: usize = 3;
@@ -126,4 +126,18 @@ pub fn absent_in_pause(node: &NodeStatus, config: &RunConfig, dir: &Path) -> Opt
         false => "",
     };
     (absent.weight > 0).then(|| format!("These voters are absent: {}.{advice}", absent.in_words(dir)))
+}
+
+/// Names the absent members for which the run's end waits, as the end of a sentence.
+pub fn absent_at_end(node: &NodeStatus, config: &RunConfig, dir: &Path) -> String {
+    let awaited = node.chain.awaited_electors(config);
+    let is_awaited = |id: &PeerId| awaited.contains(id) && !node.alive.contains(id);
+    let absent = Voters::of(&node.chain.electorate(config), is_awaited);
+    match absent.weight {
+        0 => String::new(),
+        _ => format!(
+            ": {}. Ask them to start their peers (murmur join)",
+            absent.in_words(dir)
+        ),
+    }
 }

@@ -15,6 +15,7 @@ use tokio::sync::broadcast;
 
 use crate::about::About;
 use crate::amendments::Amendments;
+use crate::awaited::AwaitedMember;
 use crate::events::{Event, Line, RoundTrained, Status, Tail};
 use crate::held_out::HeldOutLosses;
 use crate::news::news;
@@ -56,6 +57,8 @@ struct PublicView {
     /// The last round with training, once training is complete.
     trained_round: Option<u64>,
     standing: Option<Standing>,
+    /// The electors for which points wait.
+    awaited: Vec<AwaitedMember>,
     status: Option<Status>,
     about: Option<About>,
     /// The data sets, if the run has several.
@@ -75,7 +78,7 @@ impl PublicView {
             .status
             .is_none()
             .then(|| format!("This peer {}", peer.before_status()));
-        let standing = peer.outlook.map(|outlook| outlook.standing);
+        let (standing, awaited) = peer.outlook.map(|outlook| (outlook.standing, outlook.awaited)).unzip();
         let is_open = standing.as_ref().is_some_and(|standing| standing.is_open);
         let is_private = inviters.is_some_and(|list| list != "[]") && !is_open;
         if let Some(about) = peer.about.as_mut().filter(|_| is_private) {
@@ -92,6 +95,7 @@ impl PublicView {
             is_private,
             trained_round,
             standing,
+            awaited: awaited.unwrap_or_default(),
             status: peer.status,
             about: peer.about,
             sets: peer.sets,

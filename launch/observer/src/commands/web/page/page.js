@@ -99,6 +99,8 @@ function draw(update) {
   at("points").textContent = short.format(me.points);
   at("earning").textContent = `${short.format(me.earning_per_hour)} per hour`;
   at("updated").textContent = `Last change: ${when(status.updated)}.`;
+  at("waits").hidden = !update.awaited.length;
+  refresh(at("awaited"), "Final points wait for ", ...awaited(update.awaited), ". To end the wait sooner, ask them to run murmur join while this peer runs.");
   about(update);
   stage();
   members(status);
@@ -274,6 +276,13 @@ function effects({ restore, changes }, hasPassed = false) {
   return [...back, ...changes.map((one) => [code(one.key), " from ", code(one.old), " to ", code(one.new)])];
 }
 
+// Names the heaviest members for which something waits, and says until when an absent one is awaited.
+function awaited(members) {
+  const absence = (one) => (one.lapses_at ? `, awaited until ${day.format(one.lapses_at * 1000)}` : one.is_absent ? ", absent" : "");
+  const named = members.slice(0, 3).map((one) => [make("code", { title: one.id }, ...who(one.id)), ` (${percent(one.share)} of the weight${absence(one)})`]);
+  return [...listed(named), members.length > named.length ? ` and ${members.length - named.length} more` : ""];
+}
+
 // Returns the four parts of an open amendment: its content, the votes, this peer's vote, and the command.
 function amendment(one) {
   const left = one.votes_at - Date.now() / 1000;
@@ -290,6 +299,8 @@ function amendment(one) {
     [
       make("meter", { value: one.yes, "aria-label": "Share of the votes for the amendment" }),
       `${percent(one.yes)} yes, ${percent(one.no)} no. It needs more than ${percent(one.needed)} by round ${whole.format(one.expires)}.`,
+      ...(one.awaited.length ? [" It waits for ", ...awaited(one.awaited), "."] : []),
+      one.awaited.some((member) => member.is_absent) ? " To end the wait sooner, ask them to run murmur join and to vote." : "",
     ],
     [make("strong", {}, own)],
     word ? [make("code", {}, `murmur vote ${name(one.id)} ${word}`)] : [],
