@@ -28,6 +28,37 @@ fn ticket(home: &Path, name: &str) -> String {
     String::from_utf8(print().stdout).unwrap().trim().to_owned()
 }
 
+/// The owl is alone, and its three friends have signed off.
+fn the_user_learns_what_waits_for_whom(home: &Path) {
+    let id = |name| events(home, name, "started")[0]["peer"].as_str().unwrap().to_owned();
+    let friends = ["a", "b", "c"].map(id);
+    let short_ids = friends.each_ref().map(|id| &id[..10]);
+    let words = ["or it loses", "Final points wait for", "awaited until", "`murmur join`"];
+    assert!(status_says(home, "owl", &words));
+
+    let propose = ["propose", "--dir", "owl", "--reason", "test", "--set"];
+    let end = [&propose[..], &["end_tokens=1"]].concat();
+    common::refused(home, &end, 2, &[&format!("work of {} still awaits", &id("owl")[..10])]);
+    let pause = murmur(home, &[&propose[..], &["paused=true", "--yes", "--json"]].concat());
+    let told = common::stderr(&pause);
+    assert!(short_ids.iter().all(|id| told.contains(id)), "{told}");
+    let status = json(&murmur(home, &["status", "--json", "--dir", "owl"]));
+    for list in [
+        &status["outlook"]["awaited"],
+        &status["amendments"]["open"][0]["awaited"],
+    ] {
+        let list = list.as_array().unwrap();
+        assert_eq!(list.len(), 3, "{status}");
+        for member in list {
+            let hours_left = (member["lapses_at"].as_f64().unwrap() - status["updated"].as_f64().unwrap()) / 3600.0;
+            assert!(
+                friends.iter().any(|id| member["id"] == *id) && hours_left.round() == 72.0,
+                "{member}"
+            );
+        }
+    }
+}
+
 #[test]
 fn work_that_a_member_does_alone_is_paid_after_a_late_audit() {
     let home = tempfile::tempdir().unwrap();
@@ -50,6 +81,7 @@ fn work_that_a_member_does_alone_is_paid_after_a_late_audit() {
     until(home, "the reason for waiting", 30, || {
         status_says(home, "owl", &["until they have audited that work"])
     });
+    the_user_learns_what_waits_for_whom(home);
 
     // A round is worth about one point.
     let earned = decided(home, "owl").len() as u64;
