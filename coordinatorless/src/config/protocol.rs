@@ -110,8 +110,8 @@ switches! {
     allows_electorate since 19;
     /// The points of witnessed rounds stay apart from those that await late audits, and are paid without them (R47).
     pays_witnessed_work since 20;
-    /// An elector that has only waited for absent voters was not shut out, and so accepts a lapse (R48).
-    tells_waiting_from_exclusion since 20;
+    /// An elector that no record has counted follows a lapse that more than a third of the weight has signed (R48).
+    follows_vouched_lapses since 20;
 }
 
 impl Rules {

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::event::Effect;
-use super::logbook::Logbook;
+use super::logbook::{Logbook, is_vouched};
 use super::round::deadline::Deadline;
 use super::slices::jobs::Job;
 use super::step::{Heard, Outputs, TestTask};
@@ -127,12 +127,18 @@ impl Context {
         (is_allowed && !self.chain.deciders().would_dispossess(&self.config, &self.me())).then_some(signature)
     }
 
-    /// Checks a record, which follows the state `before`, against this peer's own clock.
+    /// Checks a record, which follows the state `before`, against this peer's own clock. `precommits` are the votes of its
+    /// certificate, which the caller verifies. A proposal has none.
     ///
     /// # Errors
     /// The record lets electors lapse before their time (R45), or while this peer is shut out (R48), or it overrules the
     /// electors' decision about a held end (R51).
-    pub fn check_clock(&self, before: &ChainState, record: &Record) -> Result<(), String> {
+    pub fn check_clock(
+        &self,
+        before: &ChainState,
+        record: &Record,
+        precommits: &[(PeerId, Signature)],
+    ) -> Result<(), String> {
         // A request to join a run of protocol 15 can look like a lapse.
         if !self.rules().has_amendments() {
             return Ok(());
@@ -155,7 +161,9 @@ impl Context {
         {
             logbook.roll_back(&self.chain, attended);
         }
-        if logbook.disputes_lapse(before, &self.me(), round, now, absence) {
+        if logbook.disputes_lapse(before, &self.me(), round, now, absence)
+            && !is_vouched(before, &self.config, precommits)
+        {
             return Err("it drops members as absent, although this peer was online and was not let in. If the others are honest, run `murmur reclaim --give-up`; otherwise see `murmur reclaim --help`".into());
         }
         Ok(())

@@ -252,7 +252,7 @@ impl OtherBranches {
         }
         let mut state = (**fork).clone();
         for decided in theirs {
-            ctx.check_clock(&state, &decided.record)?;
+            ctx.check_clock(&state, &decided.record, &decided.certificate.votes)?;
             state = verify_next(&state, &ctx.config, decided, ctx.scheme)?.0;
         }
         let is_overruled = is_reversible && other.weight >= RECLAIMED && other > own;

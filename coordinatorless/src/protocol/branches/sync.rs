@@ -227,7 +227,7 @@ pub(in crate::protocol) fn check_next(
         return Ok(None);
     }
     check_certificate(&state, decided, ctx.scheme)?;
-    ctx.check_clock(base, &decided.record)?;
+    ctx.check_clock(base, &decided.record, &decided.certificate.votes)?;
     Ok(Some(state))
 }
 

@@ -2,8 +2,8 @@
 
 use crate::chain::ChainState;
 use crate::config::QuorumLoss;
+use crate::protocol::State;
 use crate::protocol::logbook::{Logbook, Mark};
-use crate::protocol::{State, TICK};
 use crate::types::*;
 
 /// A peer proposes at most this many lapses in the time of one allowed absence. One that the voters refuse costs a view.
@@ -29,8 +29,6 @@ pub(in crate::protocol) struct Attendance {
     has_trained: bool,
     /// The time since which this process has run without attending, and without noting that in the logbook.
     uncounted_since: Option<Micros>,
-    /// The part of that time in which this peer has wanted work, and has heard enough voters to be counted.
-    refused_time: Micros,
     has_warned: bool,
     /// The number of records in a row that have come before this peer had the model of their round.
     burst: u64,
@@ -157,7 +155,6 @@ impl State {
             .uncounted_since
             .replace(ctx.now)
             .unwrap_or(ctx.now);
-        self.electorate.attendance.refused_time = 0;
         self.electorate.attendance.has_warned = false;
         let mut logbook = ctx.logbook.clone();
         if let Some(mark) = signed.filter(|mark| mark.round == record.slot.round) {
@@ -205,19 +202,13 @@ impl State {
         }
     }
 
-    /// Notes that this elector is shut out, if no record has counted it for long, although the voters were online for half of that
-    /// time (R48). Called once a second.
+    /// Notes that this elector is shut out, if no record has counted it for long (R48). Called once a second.
     pub(in crate::protocol) fn watch_exclusion(&mut self) {
         let ctx = &self.ctx;
         let since = *self.electorate.attendance.uncounted_since.get_or_insert(ctx.now);
         let round_secs = ctx.settings.timing.collect_secs + ctx.settings.timing.fetch_secs;
         let patience = micros(EXCLUDED_ROUNDS * round_secs).max(ctx.allowed_absence() / EXCLUDED_PARTS);
         let wants_work = (!ctx.is_server || ctx.is_idle()) && !ctx.is_waiting && !ctx.is_finished();
-        let is_heard = |(id, _): &(PeerId, u64)| self.peers.is_alive(ctx, ctx.now, id);
-        let heard_votes = ctx.voters.iter().filter(is_heard).map(|(_, votes)| votes).sum();
-        if wants_work && ctx.voters.quorum(heard_votes) {
-            self.electorate.attendance.refused_time += TICK;
-        }
         if ctx.now - since < patience || !wants_work || !ctx.chain.is_elector(&ctx.me()) {
             return;
         }
@@ -226,12 +217,8 @@ impl State {
                 "no round has counted this peer for a long time, so it may lose its say in the run. See `murmur status`. If other members are shut out too, see `murmur reclaim --help`"
             );
         }
-        self.electorate.attendance.uncounted_since = Some(ctx.now);
-        let has_only_waited = 2 * std::mem::take(&mut self.electorate.attendance.refused_time) < patience;
-        if has_only_waited && ctx.rules().tells_waiting_from_exclusion() {
-            return;
-        }
         let mut logbook = ctx.logbook.clone();
+        self.electorate.attendance.uncounted_since = Some(ctx.now);
         logbook.note_exclusion(&ctx.chain, ctx.time_of_day(), patience, ctx.allowed_absence());
         self.keep_logbook(logbook);
     }
@@ -239,7 +226,7 @@ impl State {
     /// Keeps the `reason` for which this peer has refused the record after its last one, if it comes from the logbook.
     pub(in crate::protocol) fn note_refusal(&mut self, record: &Record, reason: &str) {
         let ctx = &self.ctx;
-        if ctx.check_clock(&ctx.chain, record).is_err_and(|own| own == reason) {
+        if ctx.check_clock(&ctx.chain, record, &[]).is_err_and(|own| own == reason) {
             self.electorate.attendance.refused = Some((ctx.chain.agreed.record, reason.to_owned()));
         }
     }

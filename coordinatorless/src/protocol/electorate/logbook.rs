@@ -6,14 +6,16 @@
 //! - A peer proposes a lapse, or votes for it, only if a mark proves that the absence is long enough.
 //! - A peer refuses a decided record if a mark proves that its lapse is early. So a returning member never follows a chain that has
 //!   dropped it before its time.
-//! - A peer also refuses its own lapse, and large ones of others, if it was online beside the voters, but no record counted it (R48). That lasts
+//! - A peer also refuses its own lapse, and large ones of others, if it was online, but no record counted it (R48). That lasts
 //!   until records have counted it for nearly as long, or its user overrules it. A quorum can overrule it for the lapse of others.
+//!   A peer cannot tell voters that rest from a cheat that stays silent, so it follows a lapse that [an honest elector has signed](is_vouched).
 //! - A peer refuses every lapse at a held end, if it has seen enough ballots for an amendment that has not passed (R51).
 
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::chain::ChainState;
 use crate::chain::electorate::seals::Locks;
+use crate::config::RunConfig;
 use crate::store::{Store, StoreError};
 use crate::types::*;
 use crate::wire::Canonical;
@@ -260,6 +262,15 @@ impl Logbook {
 
 fn is_old(time: Micros, now: Micros, absence: Micros) -> bool {
     now.saturating_sub(time) >= absence - absence / TOLERANCE_PARTS
+}
+
+/// Whether the `precommits` of a certificate for the record after `before` have so much weight that an honest elector is among them.
+pub(crate) fn is_vouched(before: &ChainState, config: &RunConfig, precommits: &[(PeerId, Signature)]) -> bool {
+    let Some(electors) = before.electors() else {
+        return false;
+    };
+    let signed = precommits.iter().map(|(id, _)| electors.weight_of(id)).sum();
+    before.rules(config).follows_vouched_lapses() && electors.honest(signed)
 }
 
 #[cfg(test)]

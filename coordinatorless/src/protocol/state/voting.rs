@@ -172,7 +172,7 @@ impl State {
                 "polka carried over: expected view {required:?} or later, found {recovered:?}"
             ));
         }
-        self.ctx.check_clock(&self.ctx.chain, record)?;
+        self.ctx.check_clock(&self.ctx.chain, record, &[])?;
         let checked = self.ctx.check(record, hash);
         checked.map(drop).map_err(|violation| violation.to_string())
     }

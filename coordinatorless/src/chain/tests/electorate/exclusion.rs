@@ -1,10 +1,7 @@
 //! The lapses that an elector refuses because it was shut out (R48).
 
 use super::*;
-use crate::protocol::event::{Event, Timer};
-use crate::protocol::logbook::{Logbook, Mark};
-use crate::protocol::step::Input;
-use crate::protocol::{Setup, State};
+use crate::protocol::logbook::{Logbook, Mark, is_vouched};
 
 const HOUR: Micros = 3600 * SECOND;
 const ABSENCE: Micros = 72 * HOUR;
@@ -69,43 +66,13 @@ fn work_on_a_discarded_branch_shows_that_an_elector_was_online() {
     assert!(disputes(&swarm, &logbook, 0));
 }
 
-/// Starts the peer of the first friend, which has last worked in round 12.
-fn returning(swarm: &Swarm) -> State {
-    let mut logbook = Logbook::default();
-    let mark = Mark {
-        round: Round(12),
-        time: 0,
-    };
-    logbook.add(mark, ABSENCE, true);
-    let setup = Setup {
-        config: RunConfig::clone(&swarm.config).into(),
-        keys: swarm.keys[0].clone(),
-        chain: swarm.chain.clone(),
-        history: Vec::new(),
-        wal: Some(Vec::new()),
-        join: Some(String::new()),
-        sequence: 0,
-        last_round: None,
-        cache: None,
-    };
-    let mut peer = State::new(setup).with_logbook(logbook);
-    peer.set_time_of_day(0, 70 * HOUR);
-    peer.step(0, Input::Start);
-    peer
-}
-
 #[test]
-fn an_elector_that_has_only_waited_for_the_voters_accepts_its_lapse() {
-    for (protocol, refuses) in [(19, true), (PROTOCOL, false)] {
-        let mut swarm = friends(&[("protocol", &protocol.to_string())]);
-        swarm.keep(&[1, 2, 3], Exit::SignOff);
-        let mut peer = returning(&swarm);
-        let tick = |secs: u64| {
-            peer.step(secs * SECOND, Input::Event(Event::Timer(Timer::Tick)))
-                .logbook
-        };
-        let logbook = (1..=3600).filter_map(tick).last().unwrap_or_default();
-        swarm.play(10);
-        assert_eq!(disputes(&swarm, &logbook, 0), refuses, "protocol {protocol}");
+fn only_more_than_a_third_of_the_weight_vouches_for_a_lapse() {
+    // Protocol 19 lets nobody vouch.
+    for (protocol, signers, expected) in [(PROTOCOL, 1, false), (PROTOCOL, 2, true), (19, 3, false)] {
+        let swarm = friends(&[("protocol", &protocol.to_string())]);
+        let precommits: Vec<_> = (1..=signers).map(|at| (swarm.id(at), Signature([0; 64]))).collect();
+        let found = is_vouched(&swarm.chain, &swarm.config, &precommits);
+        assert_eq!(found, expected, "{signers} of four in protocol {protocol}");
     }
 }
