@@ -432,14 +432,11 @@ impl ChainState {
             span.begin_after(until, gaps);
         } else if span.first <= expired {
             // A merged grant has the last round that it pays for.
-            let lost = self
-                .unaudited_grants(config, span, gaps)
-                .first()
-                .map(|grant| grant.round);
+            let lost = span.expired_grant(self, config, gaps, expired);
             if let Some(round) = lost {
                 self.ledger.void(span.member, round);
             }
-            let round = lost.unwrap_or(span.last);
+            let round = lost.unwrap_or(expired.min(span.last));
             span.bounties = Bounties::default();
             // Penalties may have taken the grants before this one, also those of work that has not expired.
             abandoned.absorb(gaps, span.unverified.within(gaps, expired.next(), round));

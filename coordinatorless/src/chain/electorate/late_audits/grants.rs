@@ -16,6 +16,8 @@ pub(in crate::chain) enum GrantKind {
     /// No span holds the grant up, or it is mixed.
     Ordinary,
     Unwitnessed,
+    /// A round without a witness after the member's last work, in which it has earned a bounty. No audit holds that up.
+    AfterSpan,
     /// The work had a witness, but its points wait behind a span, because a conviction would take them.
     Witnessed,
 }
@@ -23,6 +25,22 @@ pub(in crate::chain) enum GrantKind {
 fn may_be_mixed(charter: &Charter, config: &RunConfig, round: Round) -> bool {
     let first = merged_from(&config.rewards, round);
     !charter.rules(config, first).pays_witnessed_work()
+}
+
+impl Span {
+    /// Returns the round of the first unaudited grant, if it may pay for work up to the round `expired`. A span can begin in a night
+    /// of other members, long before its own work.
+    pub(super) fn expired_grant(
+        &self,
+        chain: &ChainState,
+        config: &RunConfig,
+        gaps: &Gaps,
+        expired: Round,
+    ) -> Option<Round> {
+        let round = chain.unaudited_grants(config, self, gaps).first()?.round;
+        let is_due = may_be_mixed(&chain.charter(), config, round) || merged_from(&config.rewards, round) <= expired;
+        is_due.then_some(round)
+    }
 }
 
 /// Returns the position of an account's first grant that waits for its span.
@@ -39,20 +57,19 @@ impl ChainState {
         let all = self.unwitnessed();
         let charter = self.charter();
         move |member, round| {
-            // The span may still grow, so its last round does not count.
-            let waits = all.span(member).is_some_and(|span| span.first <= round);
-            if !waits || may_be_mixed(&charter, config, round) {
-                GrantKind::Ordinary
-            } else if all.gaps.contains(round) {
-                GrantKind::Unwitnessed
-            } else {
-                GrantKind::Witnessed
+            let span = all.span(member).filter(|span| span.first <= round);
+            match span {
+                None => GrantKind::Ordinary,
+                Some(_) if may_be_mixed(&charter, config, round) => GrantKind::Ordinary,
+                Some(span) if span.covers(&all.gaps, round) => GrantKind::Unwitnessed,
+                Some(_) if all.gaps.contains(round) => GrantKind::AfterSpan,
+                Some(_) => GrantKind::Witnessed,
             }
         }
     }
 
     /// Returns the grants that are paid only if late audits clear this span, oldest first.
-    pub(super) fn unaudited_grants(&self, config: &RunConfig, span: &Span, gaps: &Gaps) -> Vec<Grant> {
+    fn unaudited_grants(&self, config: &RunConfig, span: &Span, gaps: &Gaps) -> Vec<Grant> {
         let Some(account) = self.ledger.get(&span.member) else {
             return Vec::new();
         };

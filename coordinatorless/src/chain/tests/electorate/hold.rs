@@ -266,7 +266,14 @@ fn an_early_hidden_round_costs_no_honest_work_after_it() {
 
 #[test]
 fn the_expiry_of_an_old_round_does_not_erase_a_later_night_whose_pay_is_gone() {
+    // Protocol 19 voids the member's next grant, whatever it pays for, and so gives up on that night's audit.
+    assert_later_night_stays_unverified(19, false);
+    assert_later_night_stays_unverified(PROTOCOL, true);
+}
+
+fn assert_later_night_stays_unverified(protocol: u16, awaits_audit: bool) {
     let mut swarm = friends(&[
+        ("protocol", &protocol.to_string()),
         ("training.steering.absence_secs", "600"),
         ("training.end_tokens", "360000"),
     ]);
@@ -280,6 +287,7 @@ fn the_expiry_of_an_old_round_does_not_erase_a_later_night_whose_pay_is_gone() {
     let grants = &mut swarm.chain.ledger.open(swarm.keys[CHEAT].id()).provisional;
     grants.drain(..grants.len() - 1);
     swarm.play(200);
-    assert_eq!(swarm.chain.unaudited_from(&swarm.id(CHEAT)), None);
+    let unaudited = swarm.chain.unaudited_from(&swarm.id(CHEAT));
+    assert_eq!(unaudited.map(|round| round > Round(1000)), awaits_audit.then_some(true));
     assert!(swarm.chain.held_end(&swarm.config).unwrap().unverified_tokens >= 1000 * 64);
 }

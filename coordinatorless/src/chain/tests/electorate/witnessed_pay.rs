@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::chain::late_audits::Progress;
+use crate::chain::ledger::Grant;
 
 const FOUNDER: usize = 0;
 const FRIEND: usize = 1;
@@ -117,6 +118,34 @@ fn only_work_without_a_witness_expires() {
         chain.ledger.get(&pair.swarm.id(FRIEND)).unwrap().unpaid,
         pair.unwitnessed
     );
+}
+
+#[test]
+fn a_bounty_after_a_night_does_not_carry_that_night_past_its_audit() {
+    let mut pair = Pair::new(PROTOCOL);
+    pair.play(&[FRIEND, 2], 4);
+    pair.play(&[2], 1);
+    let (friend, round) = (pair.swarm.id(FRIEND), pair.swarm.chain.agreed.round);
+    let account = pair.swarm.chain.ledger.open(friend);
+    account.provisional.push(Grant { round, points: 1 });
+    pair.play(&[FOUNDER, 2], 30);
+    assert!(pair.unwitnessed > 0);
+    assert_eq!(pair.unaudited_points(), pair.unwitnessed);
+}
+
+#[test]
+fn a_night_keeps_its_time_for_audits_when_an_earlier_night_of_others_expires() {
+    let mut pair = Pair::new(PROTOCOL);
+    pair.night_and_day();
+    let first_night = pair.unwitnessed;
+    pair.play(&[2], 4);
+    pair.play(&[FOUNDER, 2], 6);
+    pair.play(&[FOUNDER, FRIEND, 2], 300);
+    pair.night_and_day();
+    pair.swarm.play(800);
+    let account = pair.swarm.chain.ledger.get(&pair.swarm.id(FRIEND)).unwrap();
+    assert_eq!(account.unpaid, first_night);
+    assert_eq!(pair.unaudited_points(), pair.unwitnessed - first_night);
 }
 
 #[test]
