@@ -38,9 +38,9 @@ pub fn run(args: &ReclaimArgs) -> Result<()> {
     let config = dir.run_config()?;
     let me = dir.key()?.id();
     let before = state_after(&dir, None)?;
-    let electors = before
-        .electors()
-        .ok_or_else(|| usage("this run has no electors, so it cannot be reclaimed. To leave its voters, start a successor: murmur new --continue DIR"))?;
+    let Some(electors) = before.electors() else {
+        return without_electors(args, &dir, &before, me);
+    };
     let electors: Vec<PeerId> = electors.iter().map(|(id, _)| id).collect();
     let find = |digits: &String| find_member(digits, &electors, |id| *id, "the electorate").copied();
     let leader = args.member.as_ref().map(find).transpose()?;
@@ -77,14 +77,42 @@ pub fn run(args: &ReclaimArgs) -> Result<()> {
     Ok(())
 }
 
-/// Gives the peer the order, which it forgets after some seconds.
-fn repeat_order(dir: &PeerDir, config: &RunConfig, chain: &ChainState, leader: Option<PeerId>) -> Result<()> {
+/// Answers in a run whose voters decide everything. A member has all that a reclaim could give it, and nobody can force them to
+/// admit another peer.
+fn without_electors(args: &ReclaimArgs, dir: &PeerDir, chain: &ChainState, me: PeerId) -> Result<()> {
+    const WAY_OUT: &str =
+        "To go on without its voters, stop the peer, and start a successor: murmur new RUN --continue DIR";
+    must_be_running(dir)?;
+    let accounts: Vec<PeerId> = chain.ledger.members().map(|account| account.id).collect();
+    let find = |digits: &String| find_member(digits, &accounts, |id| *id, "the run").copied();
+    let leader = args.member.as_ref().map(find).transpose()?;
+    if leader.is_some() && !chain.is_active(&me) {
+        return Err(usage(format!(
+            "this peer is no member at present, and a run without electors cannot be reclaimed. {WAY_OUT}"
+        )));
+    }
+    let nothing = "This run has no electors, so there is nothing to reclaim or to give up, and nothing has changed.";
+    if args.json {
+        eprintln!("{nothing} {WAY_OUT}");
+        return print_json(&json!({ "leader": leader, "round": chain.agreed.round }));
+    }
+    println!("{nothing} {WAY_OUT}");
+    Ok(())
+}
+
+fn must_be_running(dir: &PeerDir) -> Result<()> {
     if !is_in_use(dir.path()) {
         return Err(usage(format!(
             "the peer must be running to reach the other members; start it with: murmur join --dir {}",
             quoted(dir.path())
         )));
     }
+    Ok(())
+}
+
+/// Gives the peer the order, which it forgets after some seconds.
+fn repeat_order(dir: &PeerDir, config: &RunConfig, chain: &ChainState, leader: Option<PeerId>) -> Result<()> {
+    must_be_running(dir)?;
     let mandate = chain.sign_mandate(config, &dir.key()?, leader);
     let mandate = mandate.map_err(|why| usage(format!("the run cannot be reclaimed, because {why}")))?;
     Outbox::of(dir.path()).reclaim(&mandate)

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use clap::Args;
+use coordinatorless::internal::Deciders;
 use serde_json::json;
 
 use super::ledger::state_after;
@@ -38,6 +39,15 @@ pub fn run(args: &ResignArgs) -> Result<()> {
     let keys = dir.key()?;
     let config = dir.run_config()?;
     let mut chain = state_after(&dir, None)?;
+    if let Deciders::Present(_) = chain.deciders() {
+        if args.json {
+            return print_json(&json!({ "id": keys.id(), "round": chain.agreed.round }));
+        }
+        println!(
+            "This run has no electors, so signing off is enough, and this member keeps its points. Stop the peer with Ctrl-C while another member is online, so that it can pass its votes on."
+        );
+        return Ok(());
+    }
     if !chain.has_resigned(&keys.id()) {
         let refusal = |why| {
             usage(format!(
