@@ -8,6 +8,7 @@ use anyhow::{Result, ensure};
 use clap::Args;
 use coordinatorless::chain::statements::final_points;
 use coordinatorless::evm::{Address, keccak, number};
+use coordinatorless::internal::Deciders;
 use coordinatorless::types::Round;
 
 use self::journal::Journal;
@@ -139,14 +140,29 @@ fn check(node: &Node, offer: &Offer, statement_cost: u128) -> Result<Token> {
     Ok(token)
 }
 
+/// Says who could take a sponsor's money without doing the work. A run `is_guarded` if it is open or private.
+fn risk(deciders: Deciders<'_>, is_guarded: bool) -> Option<&'static str> {
+    match (deciders, is_guarded) {
+        (Deciders::Electors(_), true) => None,
+        (Deciders::Electors(_), false) => Some(
+            "the run is neither open nor private, so strangers that get its ticket could invent work, outvote the members and take the money; first open it with `murmur propose --set open=true`",
+        ),
+        (Deciders::Present(_), true) => Some(
+            "the run has no electors, so the members that are online decide everything, and one that is alone could take the money. Unless you trust every member, sponsor a successor with electors: `murmur new RUN --continue DIR`",
+        ),
+        (Deciders::Present(_), false) => Some(
+            "the run is neither open nor private, and has no electors. The members that are online decide everything, so one that is alone could take the money, and so could strangers that get the ticket. Unless you trust them all, sponsor a successor with electors: `murmur new RUN --continue DIR --open`",
+        ),
+    }
+}
+
 /// Returns the ticket to publish, and warns of what it opens.
 fn public_ticket(args: &OfferArgs, dir: &PeerDir) -> Result<String> {
     let (state, config) = super::invite::last_state(dir)?;
     let is_private = state.guest_list(&config).is_some();
-    if !is_private && !state.is_open(&config) {
-        complain(
-            "the run is neither open nor private, so strangers that get its ticket could invent work, outvote the members and take the money; first open it with `murmur propose --set open=true`",
-        );
+    let is_guarded = is_private || state.is_open(&config);
+    if let Some(risk) = risk(state.deciders(), is_guarded) {
+        complain(risk);
     }
     let ticket = match &args.ticket {
         Some(ticket) => ticket.clone(),

@@ -5,7 +5,7 @@ use coordinatorless::chain::ChainState;
 use coordinatorless::chain::amendments::Amendment;
 use coordinatorless::config::RunConfig;
 use coordinatorless::config::steering::SteeringConfig;
-use coordinatorless::internal::Rules;
+use coordinatorless::internal::{Deciders, Rules};
 use coordinatorless::types::PeerId;
 use observer::output::count;
 use trainer::codec::AnyCodec;
@@ -263,6 +263,8 @@ impl Change<'_> {
 
     fn for_members(&self, old: &SteeringConfig, new: &SteeringConfig) -> Vec<String> {
         let (was_public, is_public) = (old.inviters.is_empty() || old.open, new.inviters.is_empty() || new.open);
+        let is_guarded = |steering: &SteeringConfig| steering.open || !steering.inviters.is_empty();
+        let is_newly_guarded = (new.open && !old.open) || (is_guarded(new) && !is_guarded(old));
         let general = [
             (
                 new.open && !old.open,
@@ -279,6 +281,10 @@ impl Change<'_> {
             (
                 was_public && !is_public,
                 "so the run becomes private: new members need a ticket from `murmur invite`",
+            ),
+            (
+                is_newly_guarded && matches!(self.chain.deciders(), Deciders::Present(_)),
+                "but the run gets no electors, so a member that is alone can still take it. A successor has them: murmur new RUN --continue DIR, with --open or --private",
             ),
             (
                 new.stewards.is_empty() && !old.stewards.is_empty(),
@@ -367,6 +373,7 @@ mod tests {
         let k = "training.compression.k=512";
         for (file, set, words) in [
             ("", "inviters=none", "becomes public"),
+            ("absence_secs = 0", "open=true", "gets no electors"),
             ("stewards = 'self'", "stewards=none", "nobody is steward"),
             ("", &format!("stewards={}", PeerId([7; 32])), "no known member"),
             ("", k, "from 256 to 512 values"),
