@@ -13,6 +13,7 @@ mod end;
 mod fine_tuning;
 mod former;
 mod inherited;
+mod kind;
 mod memory;
 mod model;
 #[cfg(test)]
@@ -93,8 +94,7 @@ pub enum Text {
 }
 
 const AMONG_STRANGERS: &str = "This is an open run, so anybody may have its ticket: a stranger is paid only after audits have matched its work. A little cheating can still pay: a key that passes the entry test may keep the pay for a few invented rounds.";
-const AMONG_FRIENDS: &str =
-    "This is a run among friends: audits catch false work, but a cheat could profit by returning as a new member.";
+const AMONG_TRUSTED: &str = "Audits catch false work, but a cheat could profit by returning as a new member.";
 
 /// From this many parameters on, a model needs a real tokenizer, a long context and much text.
 pub(crate) const LARGE_MODEL: usize = 50_000_000;
@@ -344,7 +344,9 @@ impl RunPlan {
     /// Lets the members that are present decide everything, unless the run file says otherwise.
     pub(crate) fn assume_one_owner(&mut self) {
         if self.rules().allows_electorate() {
-            self.stewards.absence_secs.get_or_insert(0);
+            let is_inherited = self.choices.inherits("absence_secs");
+            let named = self.stewards.absence_secs.filter(|_| !is_inherited);
+            self.stewards.absence_secs = named.or(Some(0));
         }
     }
 
@@ -574,8 +576,9 @@ impl RunPlan {
         if let Some(predecessor) = self.predecessor {
             training.insert(PREDECESSOR.to_owned(), Value::try_from(predecessor)?);
         }
+        let founder = genesis.first().map(|founder| founder.id);
         self.stewards
-            .store(&mut training, genesis.first().map(|founder| founder.id), self.protocol);
+            .store(&mut training, founder, self.protocol, self.absence_secs());
         model.extend(start.map(|root| (START_KEY.to_owned(), Value::String(root.to_string()))));
         let shared = self.shared.clone();
         let mut config = RunConfig {
@@ -660,7 +663,7 @@ impl RunPlan {
                 let warn = |loophole: &Loophole| format!("Warning: some cheating pays in this run: {loophole}.");
                 let trust = Rules::of(self.draft()?.protocol)
                     .trusts_members()
-                    .then(|| if self.is_open { AMONG_STRANGERS } else { AMONG_FRIENDS }.to_owned());
+                    .then(|| if self.is_open { AMONG_STRANGERS } else { AMONG_TRUSTED }.to_owned());
                 let lines: Vec<String> = trust.into_iter().chain(loopholes.iter().map(warn)).collect();
                 Ok(match lines.is_empty() {
                     true => "Cheating does not pay in this run.".to_owned(),
@@ -883,7 +886,7 @@ mod tests {
             (include_str!("../runs/small.toml"), &[]),
         ] {
             let plan = parse(text, sets).unwrap();
-            assert_eq!(plan.check_economics(false).unwrap(), AMONG_FRIENDS);
+            assert_eq!(plan.check_economics(false).unwrap(), AMONG_TRUSTED);
             let numbers = plan.economics().to_string();
             assert!(numbers.contains("is caught within"), "{numbers}");
         }
@@ -911,7 +914,7 @@ mod tests {
             assert_eq!(warning.contains("vesting_rounds = 3102"), set.starts_with("rewards"));
         }
         let short = |set| said(&["membership.round_batches=60", set]).1;
-        assert_eq!(short("training.precision=fp32"), AMONG_FRIENDS);
+        assert_eq!(short("training.precision=fp32"), AMONG_TRUSTED);
         assert!(short("training.precision=bf16").contains("10% of its work"));
     }
 

@@ -112,6 +112,8 @@ switches! {
     pays_witnessed_work since 20;
     /// An elector that no record has counted follows a lapse that more than a third of the weight has signed (R48).
     follows_vouched_lapses since 20;
+    /// A new run that is neither open nor private gets `absence_secs = 0`, unless its file names a value.
+    defaults_to_friends since 20;
 }
 
 impl Rules {

@@ -50,7 +50,7 @@ class Stories(unittest.TestCase):
     def test_thirty_seeds_have_every_event_and_kind_of_run(self) -> None:
         stories = [draw(seed, NEW, JOIN) for seed in range(30)]
         self.assertEqual({event.act for story in stories for event in story.events}, set(Act))
-        self.assertEqual({story.kind for story in stories}, {"friends", "private", "open"})
+        self.assertEqual({story.kind for story in stories}, {"friends", "electors", "private", "open"})
         self.assertEqual({story.model for story in stories}, {"tiny", "lora", "slices", "sampled"})
 
 

@@ -47,7 +47,7 @@ pub struct NewArgs {
     /// Print the run file and stop. Change a copy of it to train on your own text.
     #[arg(long)]
     show: bool,
-    /// Admit only guests with a ticket from `murmur invite`, and show others nothing of the run.
+    /// Admit only guests with a ticket from `murmur invite`, and show others nothing of the run. Such a run has electors, like an open one.
     #[arg(long)]
     private: bool,
     /// Make a run whose ticket may be posted in public: strangers take a test of their hardware, and vote once an audit confirms their work.
@@ -298,6 +298,7 @@ fn found(
     let length = length_in_words(plan, &expected)?;
     introduce(plan, progress);
     progress.line(&length);
+    progress.line(&plan.kind_in_words()?);
     progress.line(&verdict);
     args.tell_economics(plan);
     must_have_sandbox(&plan.architecture(), &local)?;

@@ -113,6 +113,13 @@ impl Inherited {
         {
             file.entry(SEED_KEY).or_insert_with(|| seed.clone());
         }
+        // A founder that has asked for electors keeps them. Without any, the successor's kind decides anew.
+        if let Some(secs) = get(&self.stored, "training.steering.absence_secs")
+            && secs.as_integer() > Some(0)
+            && Rules::of(protocol).allows_electorate()
+        {
+            file.entry("absence_secs").or_insert_with(|| secs.clone());
+        }
         let training = file.entry("training").or_insert_with(|| Table::new().into());
         // The reader of the file reports a value that is no table.
         let Some(training) = training.as_table_mut() else {

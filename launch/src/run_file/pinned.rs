@@ -41,9 +41,10 @@ model=1b tokenizer=gpt2 timing.train_secs=600";
 fn without_nonce(mut config: RunConfig) -> RunConfig {
     // The ids do not follow the protocol, so that a new one hides no other change.
     let (nonce, protocol) = (String::new(), 16);
-    // Self-repair comes with the protocol.
+    // Self-repair and the kind of run come with the protocol.
     let steering = config.training["steering"].as_table_mut().unwrap();
     assert_eq!(steering.remove("self_repair"), Some(true.into()));
+    assert_eq!(steering.remove("absence_secs"), Some(0.into()));
     if steering.is_empty() {
         config.training.remove("steering");
     }

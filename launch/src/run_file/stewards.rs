@@ -25,6 +25,7 @@ pub(super) struct Stewards {
     known: Vec<PeerId>,
     has_founder: bool,
     wait_secs: Option<f64>,
+    /// The value that the run file names or inherits.
     pub absence_secs: Option<u32>,
     pub self_repair: Option<bool>,
 }
@@ -85,7 +86,7 @@ impl Stewards {
     }
 
     /// Adds the settings to the table `[training]` of a new `run.toml`.
-    pub fn store(&self, training: &mut Table, founder: Option<PeerId>, protocol: u16) {
+    pub fn store(&self, training: &mut Table, founder: Option<PeerId>, protocol: u16, absence_secs: Option<u32>) {
         let mut settings = self.settings(founder);
         let can_repair = !is_too_new(&format!("training.{STEERING}.{REPAIR}"), protocol);
         settings.extend(
@@ -93,7 +94,7 @@ impl Stewards {
                 .unwrap_or(can_repair)
                 .then(|| (REPAIR.to_owned(), true.into())),
         );
-        settings.extend(self.absence_secs.map(|secs| (ABSENCE.to_owned(), secs.into())));
+        settings.extend(absence_secs.map(|secs| (ABSENCE.to_owned(), secs.into())));
         if !settings.is_empty()
             && let Value::Table(steering) = training.entry(STORED.0).or_insert_with(|| Table::new().into())
         {

@@ -22,6 +22,15 @@ vesting_rounds = 24
 snapshot_rounds = 4
 "#;
 
+/// Creates a run with electors.
+const NEW: [&str; 5] = [
+    "new",
+    "run.toml",
+    "--wait-for=4",
+    "--unsafe-economics",
+    "--set=absence_secs=3d",
+];
+
 fn ticket(home: &Path, name: &str) -> String {
     let print = || murmur(home, &["ticket", "--dir", name]);
     until(home, "a ticket", 90, || print().status.success());
@@ -64,11 +73,7 @@ fn work_that_a_member_does_alone_is_paid_after_a_late_audit() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     common::run_file(home, "night", RUN);
-    let _owl = up(
-        home,
-        "owl",
-        &["new", "run.toml", "--wait-for", "4", "--unsafe-economics"],
-    );
+    let _owl = up(home, "owl", &NEW);
     let come = || ["a", "b", "c"].map(|name| (name, up(home, name, &["join", &ticket(home, "owl")])));
     let friends = come();
     wait(home, "owl", &["round>=12"]);
@@ -104,8 +109,7 @@ fn friends_roll_back_a_training_that_a_cheat_has_finished_alone() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     common::run_file(home, "finish", RUN);
-    let new = ["new", "run.toml", "--wait-for", "4", "--unsafe-economics"];
-    let founder = up(home, "a", &[&new[..], &["--set", "training.end_tokens=50000"]].concat());
+    let founder = up(home, "a", &[&NEW[..], &["--set", "training.end_tokens=50000"]].concat());
     let [owl, b, c] = ["owl", "b", "c"].map(|name| up(home, name, &["join", &ticket(home, "a")]));
     let friends = [founder, b, c];
     wait(home, "owl", &["round>=12"]);
@@ -171,11 +175,7 @@ fn friends_reclaim_a_run_whose_last_member_serves_no_updates() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     common::run_file(home, "withheld", RUN);
-    let owl = up(
-        home,
-        "owl",
-        &["new", "run.toml", "--wait-for", "4", "--unsafe-economics"],
-    );
+    let owl = up(home, "owl", &NEW);
     let names = ["a", "b", "c"];
     let come = |ticket: &str| names.map(|name| up(home, name, &["join", ticket]));
     let friends = come(&ticket(home, "owl"));

@@ -148,6 +148,14 @@ fn a_successor_with_a_longer_context_goes_on_where_its_predecessor_ended() {
         first.training.outer_lr_and_beta(5).1,
     );
     assert_eq!([1, 1000].map(|round| fixed.outer_lr_and_beta(round)), [(1.5, beta); 2]);
+    // Electors that a founder has asked for stay.
+    changed("elected", "absence_secs=600");
+    succeeds(
+        home,
+        &format!("train empty.toml --continue elected --dir heir --rounds 1 {CPU}"),
+    );
+    let absence = |name| context(home, name).config.to_typed().steering.absence_secs;
+    assert_eq!(["fixed", "heir"].map(absence), [0, 600]);
     let diloco = changed("diloco", "training.algorithm=diloco");
     assert_eq!((diloco.outer_lr, diloco.outer_momentum, diloco.late), (0.7, 0.9, None));
 
@@ -315,6 +323,10 @@ fn a_successor_has_the_amended_settings_and_the_tokens_that_a_rollback_has_left(
         (0.0005, 512)
     );
     assert_eq!(third.config.model["start"], start);
+    assert!(
+        third.config.to_typed().steering.absence_secs > 0,
+        "a private run has electors"
+    );
     assert_eq!(third.config.steering().inviters, [third.config.genesis[0].id]);
     assert_eq!(decided(home, "third")[0]["tokens"], 128, "the pause is not inherited");
     succeeds(home, "ledger verify --dir third --predecessor second");

@@ -353,6 +353,8 @@ class Play:
             self.leave_before_the_end(self.computers[self.story.last_exit[0]], self.story.last_exit[1])
         self.await_the_end()
         if any(computer.awaits_members() for computer in self.computers):
+            if self.story.kind == "friends":
+                self.problems.append("the last points of a run among friends wait for an absent member")
             self.collect_signatures()
         for computer in self.honest():
             if computer.absence and not computer.has_finished():

@@ -82,6 +82,7 @@ class Member:
 @dataclass(frozen=True)
 class Story:
     seed: int
+    # Only the kind "friends" has no electors. "electors" is neither open nor private, but asks for them.
     kind: str
     model: str
     members: list[Member]
@@ -143,6 +144,10 @@ def draw(seed: int, new: tables.Table, join: tables.Table) -> Story:
         f"membership.regroup_minority_factor={dice.choice([2, 3])}",
         f"membership.finality_rounds={dice.choice([8, 16])}",
     ]
+    if kind == "friends" and usurper is not None:
+        # Among friends, the usurper would take the run.
+        kind = "electors"
+        settings.append("absence_secs=3d")
     amended = min(amendable & table.keys(), key=lambda key: Random(f"{seed} amend {key}").random())
     leaver = dice.randrange(workers), dice.choice([Act.REST, Act.REST, Act.CTRL_C, Act.POWER_CUT, Act.SLEEP])
     return Story(

@@ -44,7 +44,7 @@ FIXED_SETTINGS = {
     "The length of the story decides it.": """training.schedule.total_tokens training.schedule.warmup_tokens
         training.schedule.decay_tokens training.schedule.shape training.end_tokens""",
     "Members come and go, so no story could repeat its model.": "seed",
-    "No story lasts long enough for a member to lapse.": "absence_secs",
+    "The kind of run decides it, and no story lasts long enough for a member to lapse.": "absence_secs",
     "It needs a second setting.": "training.compression.k_last training.compression.k_rounds",
     "Its other value turns audits off.": "training.optimizer.state",
     "Rounds of three seconds have no speed tests.": "verification.speed_test_secs",

@@ -6,6 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use coordinatorless::config::mix::DATA;
 use coordinatorless::config::{Predecessor, RunConfig};
+use coordinatorless::internal::Rules;
 use coordinatorless::released::protocol_8;
 use coordinatorless::store::Store;
 use coordinatorless::types::{Hash, Round};
@@ -263,7 +264,14 @@ impl Source {
 /// Warns of the settings that a successor does not inherit, and that its run file does not name either.
 fn warn_of_losses(old: &RunConfig, new: &RunConfig, plan: &RunPlan) {
     let [before, now] = [old, new].map(RunConfig::steering);
+    let has_electors = |config: &RunConfig| {
+        Rules::of(config.protocol).allows_electorate() && config.to_typed().steering.absence_secs > 0
+    };
     let losses = [
+        (
+            has_electors(old) && !has_electors(new),
+            "had electors, and in this run the members that are online decide; --set absence_secs=3d gives it electors",
+        ),
         (
             !before.stewards.is_empty() && now.stewards.is_empty(),
             "had stewards, and this run has none; --steward names them",

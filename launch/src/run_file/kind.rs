@@ -1,0 +1,82 @@
+//! The two kinds of run: among friends, the members that are online decide; with electors, absent members keep their say.
+
+use anyhow::Result;
+use observer::health::time;
+
+use super::RunPlan;
+
+const AMONG_FRIENDS: &str = "This is a run among friends: you trust everybody who can join. The members that are online decide everything, so one that is alone can take the run.";
+const WAY_TO_ELECTORS: &str = "For a run with electors, add --private, --open or --set absence_secs=3d.";
+
+impl RunPlan {
+    /// Returns the `absence_secs` that the run stores. Without one, it has the setting's default.
+    pub(super) fn absence_secs(&self) -> Option<u32> {
+        self.stewards.absence_secs.or(self.defaults_to_friends().then_some(0))
+    }
+
+    /// Whether the run has no electors because nothing asks for them. Anybody with its ticket could invent work, so electors would
+    /// only keep friends waiting.
+    fn defaults_to_friends(&self) -> bool {
+        let is_guarded = self.is_private || self.is_open;
+        self.stewards.absence_secs.is_none() && !is_guarded && self.rules().defaults_to_friends()
+    }
+
+    /// Says in one line whom the members trust, and who decides.
+    pub(crate) fn kind_in_words(&self) -> Result<String> {
+        let absence_secs = self.draft()?.to_typed().steering.absence_secs;
+        Ok(if self.defaults_to_friends() {
+            format!("{AMONG_FRIENDS} {WAY_TO_ELECTORS}")
+        } else if absence_secs == 0 || !self.rules().allows_electorate() {
+            AMONG_FRIENDS.to_owned()
+        } else {
+            format!(
+                "This is a run with electors: you trust that cheats have less than a third of the recent work. The members that did that work decide, online or not, so final points and amendments can wait {} for them.",
+                time(absence_secs as f64)
+            )
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coordinatorless::config::RunConfig;
+
+    use super::super::tests::parse;
+    use super::*;
+
+    const THREE_DAYS: u64 = 259_200;
+
+    fn absence(config: &RunConfig) -> u64 {
+        config.to_typed().steering.absence_secs
+    }
+
+    #[test]
+    fn only_a_new_run_that_is_neither_open_nor_private_has_no_electors() {
+        for (sets, is_private, secs, words) in [
+            (&[][..], false, 0, WAY_TO_ELECTORS),
+            (&[], true, THREE_DAYS, "wait 72 hours"),
+            (&["open=true"], false, THREE_DAYS, "run with electors:"),
+            (&["absence_secs=3d"], false, THREE_DAYS, "run with electors:"),
+            (&["absence_secs=0"], true, 0, AMONG_FRIENDS),
+            (&["protocol=19"], false, THREE_DAYS, "run with electors:"),
+            (&["protocol=18"], false, THREE_DAYS, AMONG_FRIENDS),
+        ] {
+            let mut plan = parse("", sets).unwrap();
+            plan.is_private = is_private;
+            assert_eq!(absence(&plan.draft().unwrap()), secs, "{sets:?}");
+            let line = plan.kind_in_words().unwrap();
+            assert!(line.contains(words), "{sets:?}: {line}");
+            assert_eq!(line.contains(WAY_TO_ELECTORS), words == WAY_TO_ELECTORS, "{sets:?}");
+        }
+    }
+
+    #[test]
+    fn a_file_without_the_setting_continues_a_stored_run_of_either_kind() {
+        let plan = parse("", &[]).unwrap();
+        for sets in [&[][..], &["protocol=19"], &["absence_secs=600"]] {
+            plan.must_fit(&parse("", sets).unwrap().draft().unwrap()).unwrap();
+        }
+        let with_electors = parse("", &["absence_secs=3d"]).unwrap();
+        assert!(with_electors.must_fit(&plan.draft().unwrap()).is_err());
+    }
+}
