@@ -4,6 +4,7 @@ pub(crate) mod accumulators;
 pub(crate) mod auditor;
 pub(crate) mod checkpoints;
 pub(super) mod contributions;
+mod curve;
 pub(super) mod evaluation;
 pub mod lottery;
 pub(super) mod model;

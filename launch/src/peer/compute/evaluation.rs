@@ -2,7 +2,8 @@
 //!
 //! Every peer measures three models: the run's first, the first with work of its own, and the last. The sample is so
 //! small that these take 2% of a member's work in a run of thirty rounds, or a few seconds if that is more.
-//! Further evaluations happen as far as the [`Budget`] allows, or as `--eval-every` asks.
+//! Further evaluations happen as far as the [`Budget`] allows, or as `--eval-every` asks. A run with an end gets a
+//! [curve](super::curve).
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -46,13 +47,17 @@ const PATIENCE: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(5)
 /// Evaluations may take this share of a peer's time, and some seconds more.
 const TIME_SHARE: f64 = 0.03;
 const GRACE: Duration = Duration::from_secs(3);
+/// With the points of a curve, they may take this share of the time until the run's end.
+const CURVE_SHARE: f64 = 0.05;
+/// Every peer evaluates so many models.
+const FIXED_POINTS: f64 = 3.0;
 
 /// The time that all evaluations have taken since the peer started, and the time of the latest.
 #[derive(Clone, Default)]
 pub struct Budget(Arc<Mutex<[Duration; 2]>>);
 
 impl Budget {
-    fn spend(&self, time: Duration) {
+    pub(super) fn spend(&self, time: Duration) {
         let mut spent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         *spent = [spent[0] + time, time];
     }
@@ -61,6 +66,14 @@ impl Budget {
     pub fn allows(&self, running: Duration) -> bool {
         let [all, latest] = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all + 2 * latest <= running.mul_f64(TIME_SHARE) + GRACE
+    }
+
+    /// Returns whether a peer can afford a point of the curve, once it has `done` this share of its way to the run's end. The cost
+    /// of the fixed points is spread over that way. Otherwise they would use up the time of the run's first half.
+    pub fn allows_point(&self, running: Duration, done: f64) -> bool {
+        let [all, latest] = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let deferred = FIXED_POINTS * (1.0 - done) * latest.as_secs_f64();
+        (all + 2 * latest).as_secs_f64() - deferred <= CURVE_SHARE * running.as_secs_f64()
     }
 }
 
@@ -296,7 +309,9 @@ fn run_tokens(context: &RunContext) -> u64 {
 fn sample_size(context: &RunContext, run_tokens: Option<u64>) -> u64 {
     let (model, training) = (context.architecture(), &context.training);
     let [always, usually] = CHEAP.map(|flops| 3 * flops / model.flops_per_token_at(training.seq_len).max(1));
-    let cheap = |tokens: u64| (tokens / 40).clamp(always, usually);
+    // The ten points of a curve then take 2% of the work of one of two members.
+    let parts = if context.config.end_tokens().is_some() { 400 } else { 40 };
+    let cheap = |tokens: u64| (tokens / parts).clamp(always, usually);
     // A token takes a third of the operations of training. So three evaluations take 2% of the work of one of four
     // members, and one evaluation takes a fifth of a round.
     let of_round = u64::from(training.max_inner_steps) * training.tokens_per_step() * 3 / 5;

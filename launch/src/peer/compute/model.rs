@@ -14,16 +14,17 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
-use coordinatorless::node::{ModelSource, RecordWithShards, TrainerCommand, TrainerEvent};
+use coordinatorless::node::{ModelSource, NodeStatus, RecordWithShards, TrainerCommand, TrainerEvent};
 use coordinatorless::types::{Branch, Hash, PeerId, Record, Round};
 use observer::peer_dir::PeerDir;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use trainer::checkpoint;
 use trainer::local_round::set_threads;
 
 use super::auditor::{self, Backlog, Earlier};
 use super::checkpoints::Policy;
 use super::contributions::Contributions;
+use super::curve::Curve;
 use super::evaluation::Budget;
 use super::recent::RecentStarts;
 use super::speed_test;
@@ -80,6 +81,8 @@ pub struct Setup {
     pub last_round: Option<u64>,
     /// Limits the time of evaluations.
     pub budget: Budget,
+    /// Tells how far the run is.
+    pub status: watch::Receiver<Option<NodeStatus>>,
     /// Whether this peer has evaluated a model that the run has trained.
     pub knows_progress: bool,
     /// Counts the models that wait for the auditor's thread.
@@ -116,6 +119,7 @@ struct AgreedModel {
     snapshot: Option<Hash>,
     /// The root of the last model that this thread has had evaluated.
     evaluated: Option<Hash>,
+    curve: Curve,
     started: Instant,
     /// Whether the run has a seed, and no round since this start has depended on the members' speed.
     is_repeatable: bool,
@@ -143,6 +147,7 @@ pub fn work(setup: Setup, commands: &Receiver<TrainerCommand>) -> Result<()> {
         save_took: Duration::ZERO,
         snapshot: None,
         evaluated: None,
+        curve: Curve::default(),
         started: Instant::now(),
         is_repeatable: seed_of(&setup.context.config).is_some(),
         setup,
@@ -287,10 +292,16 @@ impl AgreedModel {
         let is_last = is_idle || self.setup.last_round == Some(slot.round.0);
         let is_first = !self.setup.knows_progress && record.work().any(|one| one.member == self.setup.me);
         self.setup.knows_progress |= is_first;
-        if (is_first || is_last || self.is_scheduled(slot.round.0) || self.has_turn(record))
+        let progress = self.progress(record);
+        let is_on_curve =
+            progress.is_some_and(|progress| self.curve.is_due(progress, &self.setup.budget, self.started.elapsed()));
+        if (is_first || is_last || is_on_curve || self.is_scheduled(slot.round.0) || self.has_turn(record))
             && self.evaluated.replace(at.model_root) != Some(at.model_root)
         {
             self.evaluate(at.model_root, is_last, None);
+            if let Some(progress) = progress {
+                self.curve.on_evaluated(progress);
+            }
         }
         if self.setup.keeping.wants(slot.round.0) && !is_idle {
             self.aside(slot.round.0, is_last, "kept", |round, agreed| auditor::Task::Keep {
@@ -360,6 +371,22 @@ impl AgreedModel {
     /// Returns whether `--eval-every` asks for this round. It replaces the turns, which depend on the clock.
     fn is_scheduled(&self, round: u64) -> bool {
         self.setup.eval_every.is_some_and(|every| round.is_multiple_of(every))
+    }
+
+    /// Returns the share of the run that is done, by its tokens or by `--rounds`. `None` unless this peer draws a curve: the end
+    /// must be known, the user must have named no rounds to evaluate, and the record must count this peer's work.
+    fn progress(&self, record: &Record) -> Option<f64> {
+        let setup = &self.setup;
+        if setup.eval_every.is_some() || record.work().all(|one| one.member != setup.me) {
+            return None;
+        }
+        let (config, chain) = (&setup.context.config, setup.status.borrow().as_ref()?.chain.clone());
+        let own = |tokens: u64| tokens.saturating_sub(config.inherited_tokens()).max(1) as f64;
+        let by_tokens = chain.end_tokens(config).map(|end| own(chain.model_tokens()) / own(end));
+        let by_rounds = setup
+            .last_round
+            .map(|last| record.slot.round.0 as f64 / last.max(1) as f64);
+        by_tokens.into_iter().chain(by_rounds).reduce(f64::max)
     }
 
     /// Returns whether it is this peer's turn to evaluate. Every five rounds, the round's number selects some of the round's

@@ -141,6 +141,7 @@ impl Threads {
             losses: channels.losses.clone(),
             last_round: shared.machine.invocation.last_round,
             budget,
+            status: channels.status.clone(),
             knows_progress,
             requests: channels.requests,
             backlog: backlog.clone(),
