@@ -15,6 +15,7 @@ pub(crate) mod directory;
 mod farewell;
 pub(crate) mod invocation;
 pub(super) mod machine;
+mod needs;
 mod parts;
 pub(super) mod phase;
 pub(crate) mod restart;

@@ -11,6 +11,7 @@ use observer::end::RunEnded;
 use observer::events::{Entry, Event, EventLog};
 use observer::output::{describe, exit_code, quoted, ruined};
 
+use super::needs;
 use super::phase::{Outcome, Phase, Reason};
 use super::shared::Shared;
 use crate::peer::remedy;
@@ -42,6 +43,7 @@ impl Summary {
         let mut progress = Outcome::Unfinished;
         let last = shared.status.borrow().clone();
         if let Some(last) = last {
+            needs::warn(shared, &last);
             let mut ruin = ruin(shared, &last);
             let model = newest_model(&last, &shared.peer.store);
             let reached = last.model.zip(shared.machine.invocation.last_round);

@@ -1,0 +1,52 @@
+//! Tells the user of a peer that has signed off what the other members still need from it.
+
+use coordinatorless::config::RunConfig;
+use coordinatorless::internal::{Deciders, Rules};
+use coordinatorless::node::NodeStatus;
+use coordinatorless::types::PeerId;
+use observer::output::{count, thousands};
+
+use super::invocation::Mode;
+use super::phase::{Phase, Reason};
+use super::shared::Shared;
+use crate::peer::copying;
+
+/// Warns if the run cannot go on without the text or the votes of this peer. `last` is its node's last status.
+pub fn warn(shared: &Shared<'_>, last: &NodeStatus) {
+    let (config, me) = (&shared.context.config, shared.peer.keys.id());
+    let Phase::Leaving(_, reason) = shared.machine.phase() else {
+        return;
+    };
+    if shared.machine.invocation.mode != Mode::Member || last.chain.is_trained(config) {
+        return;
+    }
+    // A census knows nothing of the members that are offline.
+    let has_company = last.alive.iter().any(|id| *id != me);
+    if let Some(copies) = copying::copies(&shared.context).filter(|copies| copies.only_here > 0 && has_company) {
+        tracing::warn!(
+            "only this computer has {} of the text's {}. Unless a mirror has them, the others cannot train on them until this peer runs again. `murmur status` says when they have all of the text",
+            thousands(copies.only_here),
+            count(copies.blocks, "block")
+        );
+    }
+    // In a rest, such a peer stands by.
+    if reason != Reason::Schedule && is_awaited(last, config, &me) {
+        let has_caretakers = Rules::of(last.chain.protocol(config)).has_caretakers();
+        let advice = match last.chain.deciders() {
+            Deciders::Present(_) if has_caretakers && shared.trains() => {
+                ". To take turns, keep `murmur join --no-training` running on a computer that stays on"
+            }
+            _ => "",
+        };
+        tracing::warn!(
+            "this peer keeps the run's votes, because no other member could take them. The others wait until it runs again{advice}"
+        );
+    }
+}
+
+/// Whether the member `me` has the last votes of a run that has other members, or has had other workers.
+fn is_awaited(last: &NodeStatus, config: &RunConfig, me: &PeerId) -> bool {
+    let chain = &last.chain;
+    let mut others = chain.ledger.members().filter(|account| account.id != *me);
+    chain.holds_last_votes(config, me) && others.any(|account| account.tokens > 0 || chain.is_active(&account.id))
+}
