@@ -24,6 +24,8 @@
 //! | `pool` | requests, verdicts and evidence for the next records |
 //! | `amendments` | open amendments and their ballots. `consent` is the rule for following stewards |
 //! | `leaving` | signatures of a hand-over; whether a member that leaves must stay for it |
+//! | `delivery` | for `leaving`: whether finished updates have arrived |
+//! | `caretaker` | no state; it chooses the serving peer that keeps the last worker's votes |
 //! | `audits` | audits that this peer must do |
 //! | `electorate` | attendance, late audits, protests, appeals and reclaims; its file lists these parts |
 //! | `speed_tests` | claims and openings of speed tests, and when they reached this peer |

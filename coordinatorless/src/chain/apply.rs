@@ -133,7 +133,8 @@ impl ChainState {
         }
         next.update_retry_queue(config, record, base);
         let changes = |id: &PeerId| entries.membership.iter().any(|change| subject(change) == *id);
-        next.change_members(round, &entries.membership, config, &mut notices);
+        let caretaker = entries.caretaker.filter(|id| next.is_active(id));
+        next.change_members(round, &entries.membership, caretaker, config, &mut notices);
         next.update_places(
             config,
             round,
@@ -370,10 +371,15 @@ impl ChainState {
         &mut self,
         round: Round,
         changes: &[&Change],
+        caretaker: Option<PeerId>,
         config: &RunConfig,
         notices: &mut Vec<Notice>,
     ) {
-        let (stays, rules) = (self.last_member(changes), self.rules(config));
+        let stays = self.last_member(changes).filter(|_| caretaker.is_none());
+        let rules = self.rules(config);
+        if let Some(id) = caretaker {
+            self.appoint_caretaker(id);
+        }
         for change in changes {
             match change {
                 Change::Join(join, id, _) => {
@@ -417,7 +423,7 @@ impl ChainState {
 
     /// If a record would remove all members that have worked, returns the one that stays: the member with the most weight
     /// among those that asked to leave. Otherwise the run would have no members, or belong to keys that cost nothing.
-    fn last_member(&self, changes: &[&Change]) -> Option<PeerId> {
+    pub(super) fn last_member(&self, changes: &[&Change]) -> Option<PeerId> {
         let changes = || changes.iter().copied();
         let has_worked = |id: &PeerId| self.is_established(id) || self.trusted_tokens(id) > 0;
         let anybody_has_worked = self.active().any(|id| has_worked(&id));

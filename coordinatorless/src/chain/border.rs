@@ -13,8 +13,8 @@ mod protests;
 pub mod signatures;
 
 pub(crate) use entries::{
-    Entries, Entry, appeals_entry, applications_entry, attestations_entry, countersignatures_entry, lapse_entry,
-    reports_entry, roster_entry, sums_entry,
+    Entries, Entry, appeals_entry, applications_entry, attestations_entry, caretaker_entry, countersignatures_entry,
+    lapse_entry, reports_entry, roster_entry, sums_entry,
 };
 pub(crate) use messages::{Message, name_message, request_message, roster_message};
 

@@ -120,6 +120,7 @@ impl ChainState {
             Entry::Resignation(request) => self.check_resignation(&request, scheme),
             Entry::Appeals(all) => self.check_appeals(config, &all, scheme),
             Entry::Lapse(round) => self.check_lapse(round),
+            Entry::Caretaker(_) => Err(RuleViolation::Shape("a caretaker is checked with its record")),
         }
     }
 
@@ -339,6 +340,9 @@ impl ChainState {
         }
         if let Some(round) = entries.lapse {
             self.check_lapse(round)?;
+        }
+        if let Some(id) = &entries.caretaker {
+            self.check_caretaker(config, id, &entries.membership)?;
         }
         if let Some(enactment) = &entries.enactment {
             self.check_enactment(config, enactment, scheme)?;

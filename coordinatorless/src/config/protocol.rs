@@ -114,6 +114,10 @@ switches! {
     follows_vouched_lapses since 20;
     /// A new run that is neither open nor private gets `absence_secs = 0`, unless its file names a value.
     defaults_to_friends since 20;
+    /// In a run among friends, the last worker that signs off leaves its votes with a serving peer (R30).
+    has_caretakers since 20;
+    /// A leaver stays until its finished update has arrived, and a hand-over waits for the updates on their way (R30).
+    delivers_updates since 20;
 }
 
 impl Rules {

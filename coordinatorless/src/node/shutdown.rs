@@ -7,9 +7,10 @@ use crate::types::Round;
 
 /// How long the peer continues after the user stops it, to send its last messages.
 const LEAVE_DELAY: Duration = Duration::from_millis(500);
-/// The longest time for which the peer continues after the user stops it, for a hand-over. `murmur work` and the Python
-/// package wait for a minute.
+/// The longest time for which the peer continues after the user stops it, for a hand-over.
 const MAX_HAND_OVER: Duration = Duration::from_secs(45);
+/// That time if finished updates had to arrive first. Services, `murmur work` and the Python package wait for 90 seconds.
+const MAX_WITH_UPDATES: Duration = Duration::from_secs(75);
 /// The shortest time for which the peer continues after the last round, so that the others hear that it has this
 /// round's record.
 const FINISH_DELAY: Duration = Duration::from_secs(3);
@@ -27,6 +28,8 @@ pub(super) struct Shutdown {
     leaving_at: Option<Instant>,
     /// Whether the peer waits for its hand-over.
     is_waiting: bool,
+    /// Whether the peer has waited for finished updates.
+    has_awaited_updates: bool,
     finished_at: Option<Instant>,
     banned_at: Option<Instant>,
     /// Round and proof of the ban, if this peer saw the record that bans it.
@@ -45,12 +48,30 @@ impl Shutdown {
         self.leaving_at.is_some()
     }
 
+    /// Notes that finished updates are on their way, which prolongs the stay. Returns a text for the user the first time.
+    pub fn await_updates(&mut self, now: Instant) -> Option<String> {
+        if now - self.leaving_at? <= LEAVE_DELAY || self.has_awaited_updates {
+            return None;
+        }
+        self.has_awaited_updates = true;
+        self.is_waiting = true;
+        Some(format!(
+            "waiting until the finished updates of this round have arrived, so that they count; stopping takes at most {} s",
+            MAX_WITH_UPDATES.as_secs()
+        ))
+    }
+
     /// Notes whether the others need this peer for a hand-over (R30). Returns a text for the user when the peer begins to
     /// wait, and when it gives up.
     pub fn hand_over(&mut self, now: Instant, is_needed: bool) -> Option<String> {
-        let (since, secs) = (now - self.leaving_at?, MAX_HAND_OVER.as_secs());
+        let limit = if self.has_awaited_updates {
+            MAX_WITH_UPDATES
+        } else {
+            MAX_HAND_OVER
+        };
+        let (since, secs) = (now - self.leaving_at?, limit.as_secs());
         let was_waiting = self.is_waiting;
-        self.is_waiting = is_needed && since > LEAVE_DELAY && since <= MAX_HAND_OVER;
+        self.is_waiting = is_needed && since > LEAVE_DELAY && since <= limit;
         match (was_waiting, self.is_waiting) {
             (false, true) => Some(format!(
                 "waiting until the other members have taken over this peer's votes, because payouts would stop without them; this takes at most {secs} s"
@@ -136,6 +157,18 @@ mod tests {
             let said = shutdown.hand_over(began + seconds(secs), is_needed);
             assert_eq!(said.is_some_and(|text| text.contains("may pause")), is_needed);
             assert!(shutdown.is_due(began + seconds(secs), false, || false));
+        }
+    }
+
+    #[test]
+    fn a_peer_that_delivers_updates_stays_longer_but_stops_before_a_service_is_killed() {
+        let (mut shutdown, began) = (Shutdown::default(), Instant::now());
+        shutdown.leave(began);
+        assert!(shutdown.await_updates(began + seconds(1)).is_some());
+        assert_eq!(shutdown.await_updates(began + seconds(2)), None);
+        for (secs, is_due) in [(2, false), (70, false), (80, true)] {
+            shutdown.hand_over(began + seconds(secs), true);
+            assert_eq!(shutdown.is_due(began + seconds(secs), false, || false), is_due);
         }
     }
 

@@ -120,6 +120,11 @@ impl Context {
         self.settings.steering.absence_secs.saturating_mul(SECOND)
     }
 
+    /// Whether a hand-over gives updates that are nearly finished a moment, and nobody waits for those that leavers have given up.
+    pub fn spares_updates(&self) -> bool {
+        self.rules().delivers_updates() || self.chain.has_electorate()
+    }
+
     /// Returns this peer's signature of the open statement, if the chain waits for it and this peer agrees.
     pub fn statement_signature(&self) -> Option<Box<EvmSignature>> {
         let signature = self.chain.sign_statement(&self.config, &self.keys)?;

@@ -1,7 +1,9 @@
 //! The parts that lead from training to a decided record.
 
+pub(super) mod caretaker;
 pub(super) mod contributions;
 pub(super) mod deadline;
+mod delivery;
 pub(crate) mod forwarding;
 pub(super) mod idle;
 pub(super) mod leaving;

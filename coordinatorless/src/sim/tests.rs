@@ -30,6 +30,7 @@ mod slices;
 mod speeds;
 mod spreading;
 mod steering;
+mod turns;
 
 /// The conditions of a new run with electors.
 pub(super) fn today() -> Conditions {

@@ -152,7 +152,9 @@ impl Copies {
         // A hand-over needs heirs with more than a fifth of the votes.
         match votes < 0.8 {
             true => format!("{text}; you may stop this peer with Ctrl-C and switch off"),
-            false => format!("{text}; keep this peer on until the others have more than a fifth of the votes"),
+            false => format!(
+                "{text}; keep this peer on until the others have more than a fifth of the votes. In a new run among friends, a peer with --no-training can take them too"
+            ),
         }
     }
 }

@@ -273,7 +273,7 @@ class Run:
                 raise
             return cast(Amendments, {"open": [], "passed": []})
 
-    def stop(self, timeout: float = 60) -> None:
+    def stop(self, timeout: float = 90) -> None:
         """Leaves the run in good order, as Ctrl-C does. A peer from `open` must run on this machine."""
         # A second signal would end the peer before it has saved.
         if self._watchdog is not None:

@@ -64,6 +64,8 @@ pub enum Kind {
     Appeals = 25,
     /// A message with a verdict that is bound to one history.
     Verdict = 26,
+    /// An entry of a record: the serving peer that keeps the votes of the last worker.
+    Caretaker = 27,
 }
 
 /// A part of the agreed state that has a reserved account.
@@ -168,6 +170,7 @@ pub fn kind(join: &Join) -> Option<Kind> {
         Kind::Appeal,
         Kind::Appeals,
         Kind::Verdict,
+        Kind::Caretaker,
     ];
     all.into_iter().find(|kind| *kind as View == join.slot.view)
 }

@@ -34,6 +34,8 @@ pub(crate) enum Entry<'a> {
     Resignation(Resignation),
     /// The members that have not attended this round leave the electorate.
     Lapse(Round),
+    /// This member keeps the votes of the last worker.
+    Caretaker(PeerId),
 }
 
 impl<'a> Entry<'a> {
@@ -86,6 +88,10 @@ impl<'a> Entry<'a> {
                 .filter(|round| lapse_entry(slot.run, *round) == *change)
                 .map(Self::Lapse)
                 .ok_or("its lapse cannot be read"),
+            Some(kind @ Kind::Caretaker) if rules.has_caretakers() => content(change, kind)
+                .filter(|id| caretaker_entry(slot.run, *id) == *change)
+                .map(Self::Caretaker)
+                .ok_or("its caretaker cannot be read"),
             _ => Ok(Self::Membership(change)),
         };
         read.map_err(RuleViolation::Shape)
@@ -109,6 +115,7 @@ pub(crate) struct Entries<'a> {
     pub roster: Option<Roster>,
     pub appeals: Vec<Appeal>,
     pub lapse: Option<Round>,
+    pub caretaker: Option<PeerId>,
 }
 
 impl<'a> Entries<'a> {
@@ -128,6 +135,7 @@ impl<'a> Entries<'a> {
                 Entry::Resignation(request) => all.resignations.push(request),
                 Entry::Appeals(found) => all.appeals = found,
                 Entry::Lapse(round) => all.lapse = Some(round),
+                Entry::Caretaker(id) => all.caretaker = Some(id),
             }
         }
         Ok(all)
@@ -190,6 +198,10 @@ pub(crate) fn lapse_entry(run: RunId, round: Round) -> Change {
     entry(run, Kind::Lapse, Part::Electorate, &round)
 }
 
+pub(crate) fn caretaker_entry(run: RunId, id: PeerId) -> Change {
+    entry(run, Kind::Caretaker, Part::Weights, &id)
+}
+
 /// A resignation enters a record as its member has signed it, like a request to join.
 fn resignation(run: RunId, change: &Change) -> Option<Resignation> {
     match change {
@@ -249,6 +261,11 @@ impl Record {
     /// The round whose absentees this record drops, in a run with an electorate.
     pub(crate) fn lapse(&self) -> Option<Round> {
         self.find(Kind::Lapse)
+    }
+
+    /// The member to which this record gives the votes of the last worker.
+    pub(crate) fn caretaker(&self) -> Option<PeerId> {
+        self.find(Kind::Caretaker)
     }
 
     /// Keeps the half of the applications with the most work. Returns `false` if there are none.

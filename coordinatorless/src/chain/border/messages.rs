@@ -141,7 +141,8 @@ impl<'a> Message<'a> {
                 last_seen: annex::open(join, kind)?,
                 signature,
             })),
-            Some(Kind::Lapse | Kind::Appeals) => None,
+            Some(Kind::Caretaker) if !rules.has_caretakers() => Some(Self::Unknown),
+            Some(Kind::Lapse | Kind::Appeals | Kind::Caretaker) => None,
             Some(
                 Kind::Enactment
                 | Kind::Sums

@@ -91,7 +91,7 @@ impl ChainState {
             state.check_gathered(config, join, scheme)?;
         }
         state.check_seats(config, &joins)?;
-        state.change_members(Round(0), &joins, config, &mut Vec::new());
+        state.change_members(Round(0), &joins, None, config, &mut Vec::new());
         let members = &mut state.agreed.members;
         let share = members.iter().map(|one| one.genesis_tokens).sum::<u64>() / members.len() as u64;
         members.iter_mut().for_each(|one| one.genesis_tokens = share.max(1));

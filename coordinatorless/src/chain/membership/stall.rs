@@ -34,7 +34,11 @@ impl ChainState {
                 missing += weight * u64::from(u64::from(member.missed_rounds) >= rounds);
             }
         }
-        2 * missing > all && self.rules(config).votes_follow_work() && !self.is_idle(config)
+        // A caretaker never delivers, and must pass its vote on.
+        2 * missing > all
+            && self.rules(config).votes_follow_work()
+            && !self.is_idle(config)
+            && !self.has_nominal_votes(config)
     }
 
     /// Begins, prolongs or ends the freeze. The state must still have the weights that decided its record.

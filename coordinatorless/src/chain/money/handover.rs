@@ -103,12 +103,13 @@ impl ChainState {
         may_pass_on && voters.quorum(voters.weight_of(id))
     }
 
-    /// Whether the active members, without those in `leaving`, have enough weight to take over.
+    /// Whether the active members, without those in `leaving`, have enough weight to take over. A caretaker needs none.
     pub(crate) fn has_heirs(&self, config: &RunConfig, leaving: &[PeerId]) -> bool {
         let all = self.weights_among(config, |_| true);
         let stays = |id: &PeerId| self.is_active(id) && !leaving.contains(id);
         let heirs: u64 = all.iter().filter(|(id, _)| stays(id)).map(|(_, weight)| weight).sum();
         HEIRS_PARTS * heirs > all.iter().map(|(_, weight)| weight).sum()
+            || (self.has_nominal_votes(config) && self.agreed.weights.iter().any(|(id, _)| stays(id)))
     }
 
     /// Whether one of these signers has left, and the living members cannot sign a statement alone.

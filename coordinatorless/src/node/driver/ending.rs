@@ -27,6 +27,14 @@ impl Driver {
 
     pub(super) fn is_over(&mut self) -> bool {
         let wall = Instant::now();
+        if let Some(text) = self
+            .state
+            .awaits_updates()
+            .then(|| self.shutdown.await_updates(wall))
+            .flatten()
+        {
+            self.notice(Notice::Warning(text));
+        }
         if let Some(text) = self.shutdown.hand_over(wall, self.state.is_handing_over()) {
             self.notice(Notice::Warning(text));
         }
@@ -39,6 +47,11 @@ impl Driver {
         };
         let is_audited = self.context.net.auditors().are_replaying();
         let is_due = self.shutdown.is_due(wall, finished, is_settled) && !self.state.awaits_auditors(now, is_audited);
+        if is_due && let Some(round) = self.state.lost_update() {
+            self.notice(Notice::Warning(format!(
+                "this peer's finished update of round {round} has not reached the other members in time, so it is lost, and earns no points; all earlier work counts"
+            )));
+        }
         if is_due && self.state.deserts_signers() {
             let text =
                 "the other members have too few votes to sign payouts without this peer; start it again to resume them";

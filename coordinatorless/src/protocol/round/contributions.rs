@@ -452,6 +452,15 @@ impl Contributions {
         self.bad.contains(&one.commit.blob) || self.is_available(ctx, one)
     }
 
+    /// Whether a living member has finished an update that a record could count soon, but not yet. Sums need the updates of most members.
+    pub fn are_on_their_way(&self, ctx: &Context, peers: &Peers) -> bool {
+        if ctx.is_sliced() {
+            return self.quorum_arrived(ctx).is_some();
+        }
+        let mut finished = self.commits.values().filter(|one| one.commit.tokens > 0);
+        finished.any(|one| !self.has_arrived(ctx, one) && peers.is_alive(ctx, ctx.now, &one.member))
+    }
+
     /// Returns the bytes of the contributions that living voters have committed and that are not available yet, if these
     /// voters have more than a third of the weight. So liars alone cannot make a round wait.
     ///

@@ -3,15 +3,18 @@
 //! Most members just send their request and stop. If the others need the leavers ([`crate::chain::handover`]), two
 //! records follow at once: the first has the requests and opens a hand-over, the second has its signatures. Neither waits
 //! for training, because a round may take ten minutes and a service manager gives a minute. So a hand-over costs the
-//! unfinished work of one round. Without it, the others would have to regroup, or statements would stop. In a run with an
-//! electorate, updates that are finished, or nearly so, get a few seconds to arrive.
+//! unfinished work of one round. Without it, the others would have to regroup, or statements would stop. Updates that are finished
+//! get time to arrive (`delivery.rs`), and those that are nearly finished a few seconds.
 //!
 //! Members with at most a fifth of the weight may not take over the statements. They still get the votes, with one record,
-//! because their work would otherwise be discarded when the leavers return.
+//! because their work would otherwise be discarded when the leavers return. If no worker stays, a serving peer may get both
+//! (`caretaker.rs`).
 
 use std::collections::BTreeMap;
 
+use super::caretaker;
 use super::contributions::Contributions;
+use super::delivery::{Delivery, MAX_DELIVERY};
 use super::peers::Peers;
 use crate::chain::{signatures, subject};
 use crate::evm::EvmSignature;
@@ -45,6 +48,7 @@ pub(in crate::protocol) struct Leaving {
     quorum_at: Option<Micros>,
     /// The last time at which this peer was leaving, and heirs waited for its votes.
     bequeathed_at: Option<Micros>,
+    delivery: Delivery,
 }
 
 impl Leaving {
@@ -54,6 +58,7 @@ impl Leaving {
             Some(_) => self.owed_rounds + ROUNDS_PER_HURRY,
             None => self.owed_rounds.saturating_sub(1),
         };
+        self.delivery.start_round(ctx);
         self.signatures
             .retain(|member, signature| ctx.chain.is_awaited(&ctx.config, member, signature, ctx.scheme));
     }
@@ -68,11 +73,20 @@ impl Leaving {
 
     /// Sends this peer's signature if it cannot wait for a commit, and decides whether the round should end at once.
     /// `leavers` are the members whose requests to leave wait for a record.
-    pub fn update(&mut self, ctx: &Context, peers: &Peers, leavers: &[PeerId], out: &mut Outbox) {
+    pub fn update(
+        &mut self,
+        ctx: &Context,
+        peers: &Peers,
+        contributions: &Contributions,
+        leavers: &[PeerId],
+        out: &mut Outbox,
+    ) {
         let (chain, config) = (&ctx.chain, &ctx.config);
         let is_alive = |id: &PeerId| peers.is_alive(ctx, ctx.now, id);
         let is_urgent = chain.is_statement_urgent(config, is_alive);
-        if (is_urgent || ctx.leaving)
+        // A caretaker becomes a signer, and has no commits that could carry its signature.
+        let lacks_commits = ctx.is_server && chain.allows_caretaker(config) && !ctx.is_idle();
+        if (is_urgent || ctx.leaving || lacks_commits)
             && let Some(signature) = ctx.statement_signature()
         {
             self.signatures.insert(ctx.me(), *signature);
@@ -91,6 +105,7 @@ impl Leaving {
         let is_ready = heirs.iter().any(|heir| holds_work_of(ctx, peers, heir, leavers));
         let is_hurried = may_hurry && (is_signed || is_ready || chain.needs_leavers(config, leavers, is_alive));
         self.hurried_since = is_hurried.then(|| self.hurried_since.unwrap_or(ctx.now));
+        self.delivery.update(ctx, peers, contributions, is_hurried);
         if ctx.leaving {
             // With an electorate, no statement may follow for which this peer would stay.
             let has_heirs =
@@ -109,6 +124,21 @@ impl Leaving {
         self.hurried_since.is_some()
     }
 
+    /// Whether signatures wait for a record.
+    pub fn has_signatures(&self) -> bool {
+        !self.signatures.is_empty()
+    }
+
+    /// Whether this peer's leave waits for finished updates, its own or those of a hurried round.
+    pub fn awaits_updates(&self, ctx: &Context, peers: &Peers, leavers: &[PeerId]) -> bool {
+        ctx.now < self.delivery.exchanging_until() || self.delivery.is_pending(ctx, peers, leavers)
+    }
+
+    /// Returns the round of a finished update that will not count if this peer stops now.
+    pub fn lost_update(&self, ctx: &Context, peers: &Peers, leavers: &[PeerId]) -> Option<Round> {
+        self.delivery.lost(ctx, peers, leavers)
+    }
+
     /// Whether the first proposer should propose without waiting for contributions.
     pub fn is_cut_off(&self, ctx: &Context, contributions: &Contributions) -> bool {
         self.cutoff(ctx, contributions).is_some_and(|at| ctx.now >= at)
@@ -120,8 +150,9 @@ impl Leaving {
         let left = (ctx.round_began + training).saturating_sub(since);
         let is_nearly_trained = !ctx.is_idle() && 2 * left <= training.min(EXCHANGE_GRACE);
         let is_exchanging = contributions.commits().any(|one| one.commit.tokens > 0);
-        let has_grace = ctx.chain.has_electorate() && (is_exchanging || is_nearly_trained);
-        Some(if has_grace { since + EXCHANGE_GRACE } else { since })
+        let has_grace = ctx.spares_updates() && (is_exchanging || is_nearly_trained);
+        let earliest = if has_grace { since + EXCHANGE_GRACE } else { since };
+        Some(self.delivery.exchanging_until().clamp(earliest, since + MAX_DELIVERY))
     }
 
     /// Whether the first proposer of a hurried round has had enough time.
@@ -137,6 +168,10 @@ impl Leaving {
         // The list of members drops an elector at once if it has no recent work.
         let has_left = chain.has_left(&me) || (chain.is_elector(&me) && !chain.is_active(&me));
         if has_left && self.bequeathed_at.is_some_and(|at| ctx.now < at + DELIVERY) {
+            return true;
+        }
+        let awaits_caretaker = has_left && caretaker::unconfirmed(ctx).is_some_and(|id| peers.is_here(ctx, &id));
+        if awaits_caretaker || self.delivery.is_pending(ctx, peers, leavers) {
             return true;
         }
         let can_decide = self.quorum_at.is_some_and(|at| ctx.now < at + QUORUM_GRACE) && !ctx.is_finished();
@@ -190,6 +225,10 @@ fn heirs_of_votes(ctx: &Context, peers: &Peers, leavers: &[PeerId]) -> Vec<PeerI
         let has_worked = chain.is_established(id) || chain.trusted_tokens(id) > 0;
         has_worked && !peers.is_server(id) && (are_many || !chain.is_stranger(id))
     });
+    let is_worker = |id: PeerId| !leavers.contains(&id) && (chain.is_established(&id) || chain.trusted_tokens(&id) > 0);
+    if !chain.active().any(is_worker) {
+        staying.extend(caretaker::candidate(ctx, peers, leavers));
+    }
     staying
 }
 

@@ -274,7 +274,7 @@ impl Peers {
         };
         let own = ctx.topology.index_of(&ctx.me());
         let mut only_serves = ctx.is_server;
-        if ctx.chain.has_electorate() {
+        if ctx.spares_updates() {
             // A leaver delivers nothing further, so no proposer or summer should wait for it. That may be this peer itself.
             only_serves |= ctx.leaving && !was_away && own.is_some_and(|own| !held.contains(&own));
             if only_serves {

@@ -111,7 +111,8 @@ impl State {
         self.ask_to_leave();
         if self.ctx.rules().hands_over() {
             let leavers = self.pool.leavers();
-            self.leaving.update(&self.ctx, &self.peers, &leavers, &mut self.out);
+            self.leaving
+                .update(&self.ctx, &self.peers, &self.contributions, &leavers, &mut self.out);
         }
     }
 
@@ -135,7 +136,8 @@ impl State {
             self.ask_to_leave();
         }
         let leavers = self.pool.leavers();
-        self.leaving.update(&self.ctx, &self.peers, &leavers, &mut self.out);
+        self.leaving
+            .update(&self.ctx, &self.peers, &self.contributions, &leavers, &mut self.out);
         if self.leaving.is_proposal_overdue(&self.ctx, &self.contributions) {
             let outputs = self.proposals.skip_first_proposer(&self.ctx);
             self.run_engine(outputs);

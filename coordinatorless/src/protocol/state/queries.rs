@@ -126,9 +126,22 @@ impl State {
         (lacks_voters && !self.absence.awaits_rest(&self.ctx, &self.peers, now)) || self.has_waited_for_electors(now)
     }
 
-    /// Whether this peer is leaving, but should go on until the others can vote and sign statements without it (R30).
+    /// Whether this peer is leaving, but should go on until the others have its update, and can vote and sign statements without it (R30).
     pub fn is_handing_over(&self) -> bool {
         self.ctx.leaving && self.leaving.must_stay(&self.ctx, &self.peers, &self.pool.leavers())
+    }
+
+    /// Whether this peer is leaving, and waits for finished updates to arrive.
+    pub(crate) fn awaits_updates(&self) -> bool {
+        self.is_handing_over()
+            && self
+                .leaving
+                .awaits_updates(&self.ctx, &self.peers, &self.pool.leavers())
+    }
+
+    /// The round of this peer's finished update, if it is leaving and that update will not count.
+    pub(crate) fn lost_update(&self) -> Option<Round> {
+        self.leaving.lost_update(&self.ctx, &self.peers, &self.pool.leavers())
     }
 
     /// Whether this peer is leaving, but should stay a moment for the auditors of its last round (R26), or for a late audit (R47).

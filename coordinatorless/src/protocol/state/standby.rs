@@ -2,8 +2,11 @@
 //!
 //! It serves data, and decides rounds only while another peer wants to train. It signs off once that peer has delivered
 //! work, because the peer then has the model, and can inherit the votes.
+//!
+//! A caretaker holds its rounds back in the same way while no worker is online, and otherwise has no reason to wait for a deadline.
 
 use crate::protocol::State;
+use crate::protocol::round::caretaker;
 use crate::types::PeerId;
 
 impl State {
@@ -20,9 +23,31 @@ impl State {
         alive.filter(|id| *id != self.ctx.me() && !self.peers.is_server(id))
     }
 
-    /// Whether this peer stands by, and no other peer needs a round.
+    /// Whether this peer serves, decides the rounds of a training run alone, and hears no worker.
+    pub(in crate::protocol) fn is_lone_caretaker(&self) -> bool {
+        let (ctx, chain) = (&self.ctx, &self.ctx.chain);
+        ctx.is_server
+            && chain.allows_caretaker(&ctx.config)
+            && chain.holds_last_votes(&ctx.config, &ctx.me())
+            && self.workers().next().is_none()
+    }
+
+    /// Whether this peer stands by or is a caretaker, and no other peer needs a round.
     pub(in crate::protocol) fn is_unwanted(&self) -> bool {
+        if self.is_lone_caretaker() {
+            return !self.has_news();
+        }
         self.ctx.stands_by && !self.pool.has_joiners() && self.workers().next().is_none()
+    }
+
+    /// Whether a record without work would have a purpose.
+    fn has_news(&self) -> bool {
+        self.pool.has_joiners()
+            || self.pool.leavers().iter().any(|id| *id != self.ctx.me())
+            || self.leaving.has_signatures()
+            || self.leaving.is_hurried()
+            || self.amendments.enactment(&self.ctx).is_some()
+            || caretaker::unconfirmed(&self.ctx).is_some()
     }
 
     /// Begins to decide the round that this peer has held back, once another peer needs it.

@@ -7,7 +7,7 @@ use crate::chain::border::{applications_entry, countersignatures_entry, lapse_en
 use crate::chain::{Draft, subject};
 use crate::protocol::State;
 use crate::protocol::event::{Effect, Timer};
-use crate::protocol::round::idle;
+use crate::protocol::round::{caretaker, idle};
 use crate::types::*;
 use crate::wire::{Body, Signed};
 
@@ -65,6 +65,7 @@ impl State {
                 return;
             }
         } else if view == 0
+            && !self.is_lone_caretaker()
             && (!self.leaving.is_cut_off(&self.ctx, &self.contributions) || self.sums.complete_at(&self.ctx).is_some())
         {
             // A hand-over waits for the last sums, because voters would refuse a record with only some of them.
@@ -107,7 +108,10 @@ impl State {
             0 => self.peers.members_to_evict(ctx),
             _ => Vec::new(),
         };
-        let mut changes = self.leaving.add_signatures(ctx, self.pool.changes(ctx, evicted));
+        let membership = self.pool.changes(ctx, evicted);
+        let caretaker = caretaker::entry(ctx, &self.peers, &membership);
+        let mut changes = self.leaving.add_signatures(ctx, membership);
+        changes.extend(caretaker);
         changes.extend(self.amendments.enactment(ctx));
         changes.extend(sums_entry(ctx.slot().run, &sums));
         changes.extend(countersignatures_entry(

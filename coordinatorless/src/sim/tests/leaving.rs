@@ -218,12 +218,12 @@ fn electors_that_leave_one_after_another_pass_on_their_votes_but_stay_signers() 
 #[test]
 fn a_hand_over_waits_a_moment_for_finished_updates() {
     for leaver in 0..2 {
-        for (delay_secs, counted) in [(3, 2), (12, 0)] {
+        for (delay_secs, counted) in [(3, 2), (12, 2)] {
             let (scenario, config) = weighted(0, &[1; 2]);
             let mut bench = with_long_rounds(scenario, config);
             bench.fetch_time = delay_secs * SECOND;
             bench.until(ROUND_SECS - 4, |_| false);
-            assert!(leave(&mut bench, &[leaver]) <= 12);
+            assert!(leave(&mut bench, &[leaver]) <= delay_secs + 9);
             let record = &bench.peers[1 - leaver].records[0].record;
             assert_eq!(record.contributions.len(), counted, "{leaver}, {delay_secs}");
         }

@@ -329,10 +329,11 @@ class Play:
         return any(computer.status.get("amendments", {}).get("paused") for computer in self.present())
 
     def needs_absent_members(self) -> bool:
-        """Whether the present peers lack the votes of others, or the last updates of one that has crashed."""
+        """Whether the present peers lack a worker, the votes of others, or the last updates of one that has crashed."""
         has_crash = any(computer.absence in CRASHES for computer in self.computers)
         lacks_updates = all("waits for the run's last updates" in computer.health() for computer in self.present())
-        return not self.has_quorum() or (has_crash and lacks_updates)
+        lacks_workers = all(computer.member.is_server for computer in self.present())
+        return not self.has_quorum() or lacks_workers or (has_crash and lacks_updates)
 
     def must_train(self) -> bool:
         """Whether a user can expect the next round, because the members with the votes are there."""

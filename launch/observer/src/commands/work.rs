@@ -33,7 +33,7 @@ const GAIN: f64 = 1.25;
 /// search. The records of a new run show whether the sponsor's contract follows them.
 const SOON: Duration = Duration::from_secs(600);
 /// A peer that does not stop within this time is killed.
-const STOPS_WITHIN: Duration = Duration::from_secs(60);
+const STOPS_WITHIN: Duration = Duration::from_secs(90);
 
 #[derive(Debug, Args)]
 pub struct WorkArgs {

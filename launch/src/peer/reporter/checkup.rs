@@ -150,7 +150,10 @@ impl Checkup {
             all = self.of_model(node, learning);
             all.list.extend(self.of_own_work(&facts));
             all.list.extend(self.of_others(node, &facts, waiting));
-            all.list.extend(self.pace.judge(signs, now));
+            // A server with the votes decides no round until a worker comes.
+            let is_caretaker =
+                self.place == Place::Server && node.chain.holds_last_votes(&self.context.config, &self.me);
+            all.list.extend(self.pace.judge(signs, now).filter(|_| !is_caretaker));
         } else {
             all.list.extend(self.of_missing_updates(node, Cause::Stalled));
         }
