@@ -33,7 +33,7 @@ class Failed(RuntimeError):
 
 
 class StoppedEarly(UserWarning):
-    """A signal has stopped a peer before its last round, so its model is not the result that the script has asked for."""
+    """A signal or a crash has ended a peer before its last round, so its model is not the result that the script has asked for."""
 
 
 class Repaired(UserWarning):

@@ -54,6 +54,8 @@ class Run:
         self._watchdog: subprocess.Popen[bytes] | None = None
         self._last_round: int | None = None
         self._was_stopped = False
+        # Whether the script has learned how the process has ended.
+        self._knows_end = False
         self._warnings: set[str] = set()
 
     @property
@@ -104,10 +106,24 @@ class Run:
         for line in _unmet_requests(self._output()):
             self._warn_once(line)
 
+    def _warn_of_process(self) -> None:
+        """Warns of all that this object's process has left undone. A script need not call `finish` to hear of a failure."""
+        if self._process is None:
+            return
+        self._warn_of_unmet_requests()
+        if self._knows_end or self._was_stopped or (code := self._process.poll()) is None:
+            return
+        self._knows_end = True
+        if code == 0:
+            self._warn_if_unfinished()
+            return
+        how = f"was killed by signal {-code}, perhaps for lack of memory" if code < 0 else f"has ended with exit code {code}"
+        last_line = "".join(self._output().strip().splitlines()[-1:])
+        _warn(f"the peer in {self._dir} {how}, so its model is unfinished. Its last output: {last_line}", StoppedEarly)
+
     def _warn_of_deviations(self) -> None:
         """Warns of all that makes a result differ from the one that the script has asked for."""
-        if self._process is not None:
-            self._warn_of_unmet_requests()
+        self._warn_of_process()
         for repair in self.repairs() if self.dir.is_dir() else []:
             changes = "".join(f", {one['key']} from {one['old']} to {one['new']}" for one in repair["changes"])
             self._warn_once(f"self-repair has changed the run in {self.dir}: a rollback in round {repair['round']}{changes}", Repaired)
@@ -130,9 +146,11 @@ class Run:
             self._watchdog = subprocess.Popen(args, stdin=subprocess.DEVNULL, start_new_session=True)
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, kind: object = None, *_: object) -> None:
         if self._process is not None:
             self.stop()
+        if kind is None:
+            self._warn_of_process()
 
     def is_running(self) -> bool:
         """Whether this object's process runs. For a peer that somebody else started, it is False."""
@@ -158,7 +176,9 @@ class Run:
                 time.sleep(0.2)
 
     def events(self, follow: bool = True) -> Iterator[Event]:
-        """Yields all events so far. With `follow`, then waits for new events and yields them until the peer stops or dies."""
+        """Yields all events so far. With `follow`, then waits for new events and yields them until the peer stops or dies.
+
+        With `follow`, warns with `StoppedEarly` if the peer has died or failed."""
         absence = _Absence()
         while not (path := self._own_dir() / "events.jsonl").exists():
             if not follow:
@@ -191,8 +211,12 @@ class Run:
                 has_stopped = event["ev"] == "stopped"
                 yield event
             if is_over or (self._process is None and has_stopped):
-                return
+                break
             time.sleep(0.2)
+        if follow and self._process is None and not has_stopped:
+            self._warn_once(f"the peer in {self.dir} has died without stopping, so its model is unfinished", StoppedEarly)
+        elif follow:
+            self._warn_of_process()
 
     def history(self, start: bool = False) -> list[Round]:
         """Returns one row for each round that has led to the present model, as `pandas.DataFrame` takes them.
@@ -320,6 +344,7 @@ class Run:
             self._must_run()
         if self._process is not None:
             self._own_dir()
+            self._knows_end = True
             self._warn_if_unfinished()
             self._warn_of_deviations()
 
@@ -382,6 +407,7 @@ class Run:
 
     def _must_run(self) -> None:
         if self._process is not None and not self.is_running():
+            self._knows_end = True
             raise Failed(self._process.returncode, self._output())
 
 

@@ -40,6 +40,16 @@ class Ending(unittest.TestCase):
             run.wait("round>=1")
         run.finish()
 
+    def test_a_crash_shows_without_finish(self):
+        for name, ask in [("loop", lambda run: list(run.events())), ("rows", murmur.Run.history), ("block", murmur.Run.__exit__)]:
+            run = murmur.train("run.toml", f"crashed-{name}", **ENDLESS)
+            self.addCleanup(run.stop)
+            pid = run.wait("round>=1")["pid"]
+            os.kill(pid, signal.SIGKILL)
+            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+            self.assertRaisesRegex(murmur.StoppedEarly, "killed by signal 9", ask, run)
+            run.history()  # One warning is enough.
+
     def run_killed_script(self, dir, form):
         start = form.format(f"murmur.train('run.toml', {dir!r}, **{ENDLESS})")
         script = f"import murmur, os\n{start} run.wait('round>=1'); os.kill(os.getpid(), 9)"
