@@ -48,7 +48,15 @@ def _warn(message: str, category: type[Warning] = UserWarning) -> None:
 
 def _unmet_requests(output: str) -> list[str]:
     """Returns the lines in which the program says that it has not done something that it was asked to do."""
-    phrases = ("has no effect", "will not repeat", "takes longer than training", "no evaluation:", "not used as text", "so it ignores")
+    phrases = (
+        "has no effect",
+        "will not repeat",
+        "takes longer than training",
+        "kept models are incomplete",
+        "no evaluation:",
+        "not used as text",
+        "so it ignores",
+    )
     return [line for line in output.splitlines() if any(one in line for one in phrases) and "is closed" not in line]
 
 

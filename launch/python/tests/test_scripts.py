@@ -164,6 +164,13 @@ class Experiment(unittest.TestCase):
         with self.assertRaisesRegex(murmur.Failed, "--eval-file .*absent.txt"):
             train("parts", settings, rounds=7, eval_file="absent.txt")
 
+    def test_a_model_that_cannot_be_kept_is_reported(self):
+        train("unkept", {}, rounds=1)
+        Path("unkept/kept").symlink_to("../unmounted/kept")
+        with self.assertWarnsRegex(UserWarning, "kept/round-2.*kept models are incomplete"):
+            run = train("unkept", {}, rounds=2, keep_every=2)
+        self.assertTrue(any("kept/round-2" in event.get("text", "") for event in run.events(follow=False)))
+
     def test_a_repair_shows_in_every_result(self):
         # The decay alone moves the weights. It overshoots until the second repair has lowered the rate.
         settings = {

@@ -17,3 +17,4 @@ pub(crate) mod training;
 pub(super) mod turns;
 mod update_norm;
 mod validation;
+pub(super) mod warnings;

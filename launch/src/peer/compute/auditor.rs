@@ -234,7 +234,7 @@ pub fn work(mut setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
             // A new peer may know no holder of the text yet. Its next evaluation makes up for this one, or warns.
             (None, Task::EvaluateStart) => tracing::debug!(round = 0, "no evaluation yet: {}", describe(&error)),
             (_, Task::EvaluateStart) => tracing::warn!(round = 0, "no evaluation: {}", describe(&error)),
-            (_, Task::Keep { .. } | Task::MarkDiscarded { .. }) => log_error(Err(error)),
+            (_, Task::Keep { .. } | Task::MarkDiscarded { .. }) => setup.checkpoints.report(Err(error)),
         }
     }
     Ok(())
@@ -244,8 +244,8 @@ pub fn work(mut setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
 pub fn only_keep(context: &RunContext, checkpoints: CheckpointStore, backlog: &Backlog, tasks: &Receiver<Task>) {
     for task in tasks {
         match &task {
-            Task::Keep { round, agreed } => log_error(checkpoints.keep(*round, context.parameters(agreed))),
-            Task::MarkDiscarded { charter, .. } => log_error(checkpoints.mark_discarded(charter)),
+            Task::Keep { round, agreed } => checkpoints.report(checkpoints.keep(*round, context.parameters(agreed))),
+            Task::MarkDiscarded { charter, .. } => checkpoints.report(checkpoints.mark_discarded(charter)),
             _ => {}
         }
         backlog.leave();
@@ -429,7 +429,9 @@ impl Setup {
         let mut waiting = waiting.borrow_mut();
         for task in tasks.try_iter() {
             match task {
-                Task::Keep { round, agreed } if waiting.is_empty() => log_error(self.keep(round, &agreed)),
+                Task::Keep { round, agreed } if waiting.is_empty() => {
+                    self.checkpoints.report(self.keep(round, &agreed))
+                }
                 task => waiting.add(task.urgency(), task),
             }
         }
@@ -481,7 +483,8 @@ impl Setup {
             self.model.give_way(NEXT_ROUND, || true);
         }
         let evaluation = self.evaluator.evaluate(&self.model, of, Some(params))?;
-        log_error(self.checkpoints.consider(of.round, evaluation.found, params));
+        let considered = self.checkpoints.consider(of.round, evaluation.found, params);
+        self.checkpoints.report(considered);
         let _ = self.evals.blocking_send(evaluation);
         match self.evaluator.knows_start() {
             true => Ok(()),
@@ -499,12 +502,5 @@ fn next(tasks: &Receiver<Task>, waiting: &mut Waiting<Task>) -> Option<Task> {
         }
         let task = tasks.recv().ok()?;
         waiting.add(task.urgency(), task);
-    }
-}
-
-/// Logs a model that could not be saved. Training continues.
-fn log_error(result: Result<()>) {
-    if let Err(error) = result {
-        tracing::warn!("{error:#}");
     }
 }

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use trainer::checkpoint::Dtype;
 use trainer::eval::HeldOut;
 
+use super::warnings::Warnings;
 use crate::learned::{origin, with_end_tokens};
 use crate::model_folder::ModelFolder;
 use crate::peer::context::RunContext;
@@ -74,6 +75,7 @@ pub struct CheckpointStore {
     best: Option<Score>,
     /// The latest evaluation. Its model may be kept after it.
     latest: Option<Score>,
+    warnings: Warnings,
 }
 
 /// File in a kept model's folder with its evaluation, if this peer has measured it.
@@ -82,7 +84,7 @@ const ABOUT: &str = "murmur.json";
 const DISCARDED: &str = "DISCARDED";
 
 impl CheckpointStore {
-    pub fn open(dir: &PeerDir, context: Arc<RunContext>, policy: Policy) -> Self {
+    pub fn open(dir: &PeerDir, context: Arc<RunContext>, policy: Policy, warnings: Warnings) -> Self {
         let folder = dir.path().join("kept");
         let read = fs::read(folder.join("best").join(ABOUT)).ok();
         Self {
@@ -92,6 +94,18 @@ impl CheckpointStore {
             folder,
             context,
             policy,
+            warnings,
+        }
+    }
+
+    /// Warns of a failed checkpoint; training continues.
+    pub fn report(&self, result: Result<()>) {
+        if let Err(error) = result {
+            // The Python package passes on the lines with "kept models are incomplete".
+            self.warnings.send(format!(
+                "{error:#}. Training goes on, but the kept models are incomplete; check that {} can be written, and has room",
+                self.folder.display()
+            ));
         }
     }
 

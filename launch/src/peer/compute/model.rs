@@ -30,6 +30,7 @@ use super::recent::RecentStarts;
 use super::speed_test;
 use super::training::{self, Job};
 use super::update_norm::ParameterSample;
+use super::warnings::Warnings;
 use crate::peer::context::RunContext;
 use crate::peer::ruin::{Losses, Subject};
 use crate::peer_files::{
@@ -87,6 +88,7 @@ pub struct Setup {
     pub knows_progress: bool,
     /// Counts the models that wait for the auditor's thread.
     pub backlog: Backlog,
+    pub warnings: Warnings,
     /// Asks for further measurements.
     pub requests: Receiver<Request>,
     /// Sends answers to the node.
@@ -438,9 +440,14 @@ impl AgreedModel {
     fn aside(&self, round: u64, is_last: bool, what: &str, task: impl FnOnce(u64, Arc<Vec<f32>>) -> auditor::Task) {
         if !self.enter_backlog(is_last) {
             // The Python package passes on the lines with "takes longer than training".
-            tracing::warn!(
+            let text = format!(
                 "evaluating and keeping models takes longer than training them: that of round {round} is not {what}"
             );
+            // A later evaluation makes up for a skipped one, but a skipped checkpoint is lost.
+            match task(round, self.agreed.clone()) {
+                auditor::Task::Keep { .. } => self.setup.warnings.send(text),
+                _ => tracing::warn!("{text}"),
+            }
             return;
         }
         // Sending fails only while the process ends.

@@ -21,6 +21,7 @@ use super::contributions::Contributions;
 use super::evaluation::{Budget, Evaluation, Evaluator};
 use super::priority::lower_priority;
 use super::turns::Turns;
+use super::warnings::Warnings;
 use super::{model, training, validation};
 use crate::captured::must_have_sandbox;
 use crate::device::fault::catch;
@@ -49,6 +50,7 @@ pub struct Channels {
     pub events: mpsc::Sender<TrainerEvent>,
     /// Sends evaluations of the model to the reporter, which writes the event log.
     pub evals: mpsc::Sender<Evaluation>,
+    pub warnings: Warnings,
     /// Tells the reporter what the training thread does.
     pub stage: watch::Sender<Option<Stage>>,
     /// The learning rate and the gradient norm of each round, for the reporter.
@@ -137,6 +139,7 @@ impl Threads {
             threads,
             contributions: channels.contributions.clone(),
             keeping,
+            warnings: channels.warnings.clone(),
             eval_every: local.eval_every,
             losses: channels.losses.clone(),
             last_round: shared.machine.invocation.last_round,
@@ -150,7 +153,7 @@ impl Threads {
             auditor: audits_sender,
         };
         let model = spawn(MODEL, alarm(), move || model::work(model, &commands))?;
-        let checkpoints = CheckpointStore::open(dir, context.clone(), keeping);
+        let checkpoints = CheckpointStore::open(dir, context.clone(), keeping, channels.warnings);
         let Some(([trained, audited], device)) = models else {
             let (context, waiting) = (context.clone(), backlog.clone());
             let keep = move || {

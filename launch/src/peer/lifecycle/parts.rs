@@ -31,6 +31,7 @@ use crate::peer::compute::contributions::Contributions;
 use crate::peer::compute::evaluation::Evaluation;
 use crate::peer::compute::lottery::Entrant;
 use crate::peer::compute::threads::{Channels, Threads};
+use crate::peer::compute::warnings::Warnings;
 use crate::peer::compute::{slices, speed_test, training};
 use crate::peer::context::RunContext;
 use crate::peer::data::text::Sources;
@@ -76,7 +77,8 @@ impl Parts {
         let name = peer.local.name.clone().unwrap_or_default();
         let naming = Naming::open(peer.dir.path().to_owned(), shared.context.run(), &peer.keys, name);
         let log = begin_log(peer)?;
-        let compute = Compute::start(shared, &accumulators, &wiring)?;
+        let (notices_sender, notices) = mpsc::channel(4096);
+        let compute = Compute::start(shared, &accumulators, &wiring, Warnings::new(&notices_sender))?;
         let reporter = Reporter::new(shared, log);
         let extras = NodeExtras {
             steering: Steering::new(shared.context.charters().clone()),
@@ -88,7 +90,6 @@ impl Parts {
             refused_lapse: reporter.refused_lapse(),
             dropped_audits: compute.dropped_audits,
         };
-        let (notices_sender, notices) = mpsc::channel(4096);
         let (amendments_sender, amendments) = mpsc::channel(4096);
         let voter = Voter::new(voter_setup(shared, &extras.steering, amendments_sender), compute.repair);
         let status = shared.status.clone();
@@ -179,7 +180,7 @@ struct Compute {
 }
 
 impl Compute {
-    fn start(shared: &Shared<'_>, accumulators: &Path, wiring: &Wiring) -> Result<Self> {
+    fn start(shared: &Shared<'_>, accumulators: &Path, wiring: &Wiring, warnings: Warnings) -> Result<Self> {
         let stop = Stop::default();
         let (events_sender, events) = mpsc::channel(64);
         let (evals_sender, evals) = mpsc::channel(16);
@@ -192,6 +193,7 @@ impl Compute {
             contributions: Contributions::new(shared.net.clone()),
             events: events_sender,
             evals: evals_sender,
+            warnings,
             stage: stage_sender,
             trained: trained_sender,
             leave: wiring.leave.clone(),
