@@ -33,6 +33,7 @@ from ._command import (
     _words,
 )
 from ._history import history
+from ._slots import has_slots, newest_slot
 from ._tokenizer import unused_rows
 from .events import Event
 from .options import Eval, Export, Generate, Join, New, Propose, Train, Unpack, Vote
@@ -181,6 +182,9 @@ class Run:
         With `follow`, warns with `StoppedEarly` if the peer has died or failed."""
         absence = _Absence()
         while not (path := self._own_dir() / "events.jsonl").exists():
+            if self._is_shared() and (not follow or any(self.dir.glob("peers/*/status.json"))):
+                yield from self._events_of_slots(follow)
+                return
             if not follow:
                 return
             self._must_run()
@@ -217,6 +221,28 @@ class Run:
             self._warn_once(f"the peer in {self.dir} has died without stopping, so its model is unfinished", StoppedEarly)
         elif follow:
             self._warn_of_process()
+
+    def _is_shared(self) -> bool:
+        return self._process is None and has_slots(self.dir)
+
+    def _events_of_slots(self, follow: bool) -> Iterator[Event]:
+        """Yields the events of the newest slot. If its task ends before the others, goes on with the later events of another."""
+        slot, is_running = newest_slot(self.dir)[0], True
+        since, last_round = 0.0, -1
+        while is_running:
+            last_time, told_round = since, last_round
+            for event in Run(slot).events(follow):
+                if event["t"] <= since or (event["ev"] == "round_decided" and event["round"] <= told_round):
+                    continue
+                if event["ev"] == "round_decided":
+                    last_round = event["round"]
+                last_time = event["t"]
+                yield event
+            if not follow:
+                return
+            # The task needs a moment to end after its last event.
+            time.sleep(1)
+            since, (slot, is_running) = last_time, newest_slot(self.dir)
 
     def history(self, start: bool = False) -> list[Round]:
         """Returns one row for each round that has led to the present model, as `pandas.DataFrame` takes them.
@@ -290,8 +316,9 @@ class Run:
 
     def amendments(self) -> Amendments:
         """Returns the peer's `amendments.json`. Its lists `open` and `passed` are empty until the peer has started."""
+        dir = newest_slot(self.dir)[0] if self._is_shared() else self._own_dir()
         try:
-            return cast(Amendments, json.loads((self._own_dir() / "amendments.json").read_bytes()))
+            return cast(Amendments, json.loads((dir / "amendments.json").read_bytes()))
         except FileNotFoundError:
             if self._process is None and not self.dir.is_dir():
                 raise
@@ -645,5 +672,5 @@ def train(run: AnyPath, dir: AnyPath | None = None, **options: Unpack[Train]) ->
 
 
 def open(dir: AnyPath) -> Run:
-    """Returns a peer that somebody else started, or that has ended."""
+    """Returns a peer that somebody else started, or that has ended. The folder of `meet` stands for its newest slot."""
     return Run(dir)

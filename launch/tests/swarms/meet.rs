@@ -276,6 +276,7 @@ with murmur.new("run.toml", dir="outside", **options) as founder:
             second.finish()
         assert [first.dir.name, second.dir.name] == ["0", "1"]
         assert first.status()["run"] == second.status()["run"] == founder.status()["run"]
+        assert murmur.open("f").history()[-1]["round"] >= last, "the folder has the events of its slots"
         os.kill(first.status()["pid"], 15)
         try:
             first.finish()
