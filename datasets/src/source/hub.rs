@@ -9,8 +9,9 @@
 //! | `s3://BUCKET/PATH` | a file, folder or pattern; see [`s3`] |
 //!
 //! The environment variables of Hugging Face's tools work here, too: `HF_ENDPOINT` (another server), `HF_TOKEN`,
-//! `HF_HOME`, `HF_HUB_CACHE` and `HF_HUB_OFFLINE`. Files that these tools have downloaded are not fetched again. The name
-//! of each listed file contains the commit, so it still means the same file after the data set has changed.
+//! `HF_HOME`, `HF_HUB_CACHE`, `HF_HUB_OFFLINE` and `HF_HUB_DISABLE_IMPLICIT_TOKEN`. Files that these tools have downloaded
+//! are not fetched again. The name of each listed file contains the commit, so it still means the same file after the data
+//! set has changed.
 
 mod dataset;
 mod http;

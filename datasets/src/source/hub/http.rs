@@ -15,7 +15,7 @@ use reqwest::{StatusCode, Url};
 use rustls::ClientConfig;
 
 use super::limit::wait_for_limit;
-use super::settings::{endpoint, is_offline, is_token_withheld, token};
+use super::settings::{endpoint, is_offline, is_token_forbidden, is_token_withheld, token};
 use crate::source::s3;
 
 /// Timeout for a connection, and for each part of an answer.
@@ -153,6 +153,9 @@ impl Refusal {
             (_, 412, _) => "it has changed meanwhile: start again".to_owned(),
             (Server::Hub, 401 | 403 | 429, _) if is_token_withheld() => format!(
                 "{answer} to a request without a login; if you trust this run, add --hub-login to fetch {name} in your name"
+            ),
+            (Server::Hub, 401 | 403 | 429, _) if is_token_forbidden() => format!(
+                "{answer} to a request without a login; to fetch {name} in your name, unset HF_HUB_DISABLE_IMPLICIT_TOKEN"
             ),
             (Server::Hub, 401 | 403, _) => format!(
                 "{name} does not exist, or is open only to those who have accepted its terms: accept them on its page, then set HF_TOKEN"

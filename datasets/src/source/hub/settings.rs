@@ -28,7 +28,15 @@ pub(super) fn endpoint() -> String {
 
 /// Returns whether the user forbids requests to the Hub.
 pub(super) fn is_offline() -> bool {
-    let given = variable("HF_HUB_OFFLINE").or_else(|| variable("TRANSFORMERS_OFFLINE"));
+    is_on(variable("HF_HUB_OFFLINE").or_else(|| variable("TRANSFORMERS_OFFLINE")))
+}
+
+/// Returns whether the user forbids sending the access token.
+pub(super) fn is_token_forbidden() -> bool {
+    is_on(variable("HF_HUB_DISABLE_IMPLICIT_TOKEN"))
+}
+
+fn is_on(given: Option<String>) -> bool {
     given.is_some_and(|given| ["1", "ON", "YES", "TRUE"].contains(&given.to_uppercase().as_str()))
 }
 
@@ -52,9 +60,9 @@ pub(super) fn is_token_withheld() -> bool {
     IS_TOKEN_WITHHELD.load(Ordering::SeqCst)
 }
 
-/// Returns the user's access token, unless it is withheld.
+/// Returns the user's access token, unless it is withheld or forbidden.
 pub(super) fn token() -> Option<String> {
-    if is_token_withheld() {
+    if is_token_withheld() || is_token_forbidden() {
         return None;
     }
     let stored = || fs::read_to_string(path("HF_TOKEN_PATH").or_else(|| Some(home()?.join("token")))?).ok();

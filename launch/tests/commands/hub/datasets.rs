@@ -110,6 +110,14 @@ fn a_busy_or_renamed_repository_still_gives_whole_files_of_one_commit() {
     offline.env("HF_HUB_OFFLINE", "1");
     fails(offline, 2, &["HF_HUB_OFFLINE"]);
     assert_eq!(hub.asked(""), all);
+
+    let mut forbidden = prepare(&hub, home, "hf://datasets/a/b");
+    forbidden
+        .env("HF_TOKEN", "given")
+        .env("HF_HUB_DISABLE_IMPLICIT_TOKEN", "true");
+    sources(forbidden, home);
+    assert!(hub.asked("") > all);
+    assert_eq!(hub.asked("Bearer"), all);
 }
 
 #[test]
