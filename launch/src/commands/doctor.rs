@@ -255,6 +255,14 @@ fn check_disk(dir: &Path, names_folder: bool) -> Check {
         false => "a peer's files".into(),
     };
     let text = format!("{} free for {folder}{advice}", Bytes(free));
+    if state != State::Problem && place::is_lost_with_container(dir) {
+        let text = format!(
+            "{}. The folder is {}.",
+            text.trim_end_matches('.'),
+            place::CONTAINER_LAYER
+        );
+        return Check::new("disk", State::Warning, text);
+    }
     Check::new("disk", state, text)
 }
 

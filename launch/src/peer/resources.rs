@@ -3,6 +3,7 @@
 pub(crate) mod capacity;
 pub(crate) mod in_memory;
 pub(crate) mod ladder;
+mod mounts;
 pub(crate) mod place;
 pub(crate) mod placed;
 

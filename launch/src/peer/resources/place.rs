@@ -12,6 +12,7 @@ use rustix::io::Errno;
 use rustix::process::geteuid;
 
 use super::in_memory::released_link;
+use super::mounts::is_in_container_layer;
 
 /// Files that a peer changes in place.
 const CHANGED: [&str; 4] = ["events.jsonl", "lock", "port", "records.redb"];
@@ -169,14 +170,30 @@ fn name_of(user: u32) -> String {
 /// File systems in memory, by the numbers that Linux gives them: tmpfs and ramfs.
 const IN_MEMORY: [u64; 2] = [0x0102_1994, 0x8584_58f6];
 
-/// Warns if a restart of the machine empties the directory.
+/// What it means that a folder [is lost with its container](is_lost_with_container), and what to do.
+pub const CONTAINER_LAYER: &str = "in this container's own layer: when the container is removed, a peer's key, points and records are lost. To keep them, choose a --dir on a volume, such as one from `docker run -v` or your host's persistent disk";
+
+/// Warns if a restart of the machine, or the end of a container, empties the directory.
 pub fn warn_if_temporary(dir: &PeerDir) {
     if let Some(place) = temporary_place(dir.path()) {
         tracing::warn!(
             "{} is {place}: when this machine restarts, this peer's key, points and records may be lost; to keep them, choose a --dir elsewhere",
             dir.path().display()
         );
+    } else if is_lost_with_container(dir.path()) {
+        tracing::warn!("{} is {CONTAINER_LAYER}", dir.path().display());
     }
+}
+
+/// Returns whether a folder, which need not exist yet, lies in a container's own layer. A temporary folder does not count,
+/// since nobody expects that to last.
+pub fn is_lost_with_container(dir: &Path) -> bool {
+    let dir = std::path::absolute(dir).unwrap_or_default();
+    let there = dir.ancestors().find_map(|folder| folder.canonicalize().ok());
+    let table = fs::read("/proc/self/mountinfo").unwrap_or_default();
+    there.is_some_and(|there| {
+        temporary_place(&there).is_none() && is_in_container_layer(&there, &String::from_utf8_lossy(&table))
+    })
 }
 
 fn temporary_place(dir: &Path) -> Option<String> {
