@@ -190,3 +190,43 @@ fn a_run_is_created_in_a_volume_after_a_kill_and_outlives_its_reader_and_its_set
     assert!(murmur(home, &["ledger", "verify", "--dir", dir]).status.success());
     allow(&home.join("lib"), 0o755);
 }
+
+/// Returns a command whose volumes answer with `error` where they lack a feature of `volume.c`.
+fn on_volume(home: &Path, (feature, error): (&str, i32), args: &[&str]) -> Command {
+    let library = home.join("volume.so");
+    if !library.exists() {
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/commands/volume.c");
+        let mut compiler = Command::new("cc");
+        compiler.args(["-shared", "-fPIC", source, "-o"]).arg(&library);
+        assert!(compiler.status().unwrap().success());
+    }
+    let mut command = command(home, args);
+    command.env("LD_PRELOAD", library).env(feature, error.to_string());
+    command
+}
+
+#[test]
+fn a_volume_without_locks_is_refused_with_the_cure() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    tiny_run(home);
+    let words = ["cannot lock files", "--dir on another disk"];
+    for error in [libc::ENOLCK, libc::ENOSYS] {
+        let new = [&["new", "run.toml", "--dir", "peer"][..], &LOCAL].concat();
+        fails(on_volume(home, ("NO_LOCKS", error), &new), 2, &words);
+    }
+    let doctor = [
+        "doctor",
+        "--dir",
+        "peer",
+        "--relay",
+        "none",
+        "--device",
+        "cpu",
+        "--threads",
+        "1",
+    ];
+    let output = on_volume(home, ("NO_LOCKS", libc::ENOLCK), &doctor).output().unwrap();
+    assert_eq!(output.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&output.stdout).contains(words[0]));
+}

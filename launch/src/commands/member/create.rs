@@ -1,6 +1,6 @@
 //! Creates a run in a peer's directory, so that a kill at any time leaves nothing that has to be cleaned up by hand.
 
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -165,11 +165,12 @@ fn clear(folder: &PeerDir) -> Result<File> {
     folder.create()?;
     let path = folder.path().join("lock");
     let lock = File::create(&path).with_context(|| format!("cannot write {}", path.display()))?;
-    lock.try_lock().map_err(|_| {
-        usage(format!(
+    lock.try_lock().map_err(|error| match error {
+        TryLockError::WouldBlock => usage(format!(
             "another process is creating a run in {}; wait until it is done, or choose another --dir",
             folder.path().display()
-        ))
+        )),
+        TryLockError::Error(error) => place::lacks_locks(folder.path(), &error),
     })?;
     remove_parts(folder)?;
     Ok(lock)

@@ -1,6 +1,6 @@
 //! Checks that a directory can hold a peer's files, before anything is prepared or promised to others.
 
-use std::fs;
+use std::fs::{self, TryLockError};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -48,6 +48,7 @@ pub fn must_be_usable(dir: &PeerDir) -> Result<()> {
     let there = path.ancestors().find(is_there).unwrap_or(Path::new("/"));
     let place = Place { dir: &path };
     place.must_be_folder(there)?;
+    must_have_locks(there)?;
     // The files of a running peer are not checked, because they change all the time. The directory's lock will refuse a
     // second peer.
     if there != path || is_in_use(&path) {
@@ -73,6 +74,22 @@ pub fn must_be_usable(dir: &PeerDir) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Tries to lock a file without a name in `folder`. Other checks explain why such a file cannot be created.
+fn must_have_locks(folder: &Path) -> Result<()> {
+    match tempfile::tempfile_in(folder).map(|file| file.try_lock()) {
+        Ok(Err(TryLockError::Error(error))) => Err(lacks_locks(folder, &error)),
+        _ => Ok(()),
+    }
+}
+
+/// Explains an error of a lock that no other process holds. Only a lock keeps two processes from writing one directory.
+pub fn lacks_locks(folder: &Path, error: &std::io::Error) -> anyhow::Error {
+    usage(format!(
+        "the file system of {} cannot lock files ({error}), so two processes could damage a peer's directory there. Choose a --dir on another disk; or start the lock service of NFS, or mount Lustre with the option flock",
+        folder.display()
+    ))
 }
 
 /// The directory that a peer is to use.

@@ -65,7 +65,10 @@ impl Journal {
             Err(TryLockError::WouldBlock) => {
                 bail!("another `murmur offer` of {account} is running; wait until it ends")
             }
-            locked => locked?,
+            locked => locked.with_context(|| {
+                let notes = path.display();
+                format!("the file system of {notes} cannot lock files, so an offer could be made twice; use a folder on another disk")
+            })?,
         }
         let entries = match fs::read(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
