@@ -42,6 +42,7 @@
 pub mod cache;
 pub mod chat;
 mod compat;
+mod copy;
 pub mod dataset;
 pub mod demo;
 #[cfg(test)]
@@ -66,6 +67,8 @@ mod tokenize;
 pub mod vocabulary;
 mod warnings;
 
+#[doc(hidden)]
+pub use copy::copy_file;
 pub use dataset::{
     BlockError, Dataset, InstallError, OpenError, Verified, install_list, install_manifest, list_path, manifest_path,
 };

@@ -131,9 +131,7 @@ pub fn fetch_index(name: &Path, to: &Path) {
         Some(SourceFile {
             place: Place::Here(path),
             ..
-        }) => fs::copy(path, &to)
-            .map(drop)
-            .map_err(|error| SourceError::io(&to, error)),
+        }) => crate::copy_file(&path, &to).map_err(|error| SourceError::io(&to, error)),
         None => Ok(()),
     });
     // Servers say in many ways that a file does not exist, and files of nanoGPT have no index.

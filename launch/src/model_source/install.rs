@@ -1,6 +1,5 @@
 //! Puts the model that a new run starts from into its founder's directory, in one of the forms of [`crate::start_model`].
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
@@ -94,7 +93,7 @@ impl Originals {
             match self.hub {
                 Some(_) => start_model::adopt(from, &to)?,
                 // The user may save another model under the same name, which would change a link too.
-                None => start_model::place(&to, || fs::copy(from, &to).map(drop))?,
+                None => start_model::place(&to, || datasets::copy_file(from, &to))?,
             }
             Ok(StartFile {
                 name: name.clone(),

@@ -230,3 +230,35 @@ fn a_volume_without_locks_is_refused_with_the_cure() {
     assert_eq!(output.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&output.stdout).contains(words[0]));
 }
+
+#[test]
+fn a_run_and_its_successor_train_on_a_volume_without_permissions() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    tiny_run(home);
+    for (error, place) in [
+        (libc::EOPNOTSUPP, &["--dir", "first"][..]),
+        (libc::EPERM, &["--dir", "second", "--continue", "first"]),
+    ] {
+        let train = [
+            &[
+                "train",
+                "run.toml",
+                "--rounds",
+                "1",
+                "--threads",
+                "1",
+                "--device",
+                "cpu",
+            ],
+            place,
+        ]
+        .concat();
+        let output = on_volume(home, ("NO_MODES", error), &train).output().unwrap();
+        assert!(output.status.success(), "{}", stderr(&output));
+    }
+    assert_eq!(
+        fs::metadata(home.join("second/key")).unwrap().permissions().mode() & 0o077,
+        0
+    );
+}

@@ -186,7 +186,7 @@ pub fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
     let _ = fs::remove_file(&aside);
     // The cache of Hugging Face's tools consists of symbolic links.
     let from = from.canonicalize()?;
-    let made = fs::hard_link(&from, &aside).or_else(|_| fs::copy(&from, &aside).map(drop));
+    let made = fs::hard_link(&from, &aside).or_else(|_| crate::copy_file(&from, &aside));
     let outcome = made.and_then(|()| fs::rename(&aside, to));
     // The name also stays if `to` was the same file already.
     let _ = fs::remove_file(&aside);

@@ -113,7 +113,12 @@ pub(super) fn make_private(path: &Path, mode: u32) -> std::io::Result<()> {
         return Ok(());
     }
     match fs::set_permissions(path, fs::Permissions::from_mode(mode)) {
-        Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
+        Err(error)
+            if matches!(
+                error.kind(),
+                ErrorKind::PermissionDenied | ErrorKind::Unsupported | ErrorKind::InvalidInput
+            ) =>
+        {
             tracing::warn!(
                 "other users of this machine may be able to read {}, and you are not allowed to change that",
                 path.display()

@@ -63,7 +63,7 @@ pub(super) fn keep_member(from: &PeerDir, dir: &PeerDir) -> Result<()> {
     }
     // The key appears whole, and keeps its permissions.
     let aside = new.with_extension("new");
-    let copied = fs::copy(&old, &aside).and_then(|_| fs::File::open(&aside)?.sync_all());
+    let copied = datasets::copy_file(&old, &aside).and_then(|()| fs::File::open(&aside)?.sync_all());
     let renamed = copied.and_then(|()| fs::rename(aside, new));
     renamed.with_context(|| format!("cannot copy {}", old.display()))
 }

@@ -255,7 +255,8 @@ impl Source {
         // The carried points belong to the member's id, so the founder keeps it.
         let key = self.dir.path().join("key");
         if key.is_file() {
-            fs::copy(&key, dir.path().join("key")).with_context(|| format!("cannot copy {}", key.display()))?;
+            datasets::copy_file(&key, &dir.path().join("key"))
+                .with_context(|| format!("cannot copy {}", key.display()))?;
         }
         Installed::new(plan, model, None, dir)
     }

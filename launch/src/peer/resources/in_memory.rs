@@ -176,7 +176,7 @@ fn copy_missing(from: &Path, to: &Path) -> io::Result<()> {
         }
         let is_whole = name.to_str().and_then(Hash::from_hex).is_some();
         if is_whole && !target.exists() {
-            fs::copy(&path, &unnamed)?;
+            datasets::copy_file(&path, &unnamed)?;
             finish(&unnamed)?;
             fs::rename(unnamed, target)?;
         }
