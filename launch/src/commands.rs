@@ -118,6 +118,9 @@ pub enum AnyCommand {
 
 impl AnyCommand {
     pub fn run(self) -> Result<()> {
+        datasets::source::hub::set_spare_tls(|| {
+            coordinatorless::net::authorities().client_config(iroh_relay::tls::default_provider())
+        });
         match self {
             Self::Main(command) => run(command),
             Self::Steer(Steer::Propose(args)) => propose::run(&args),

@@ -27,10 +27,10 @@ mod transfer;
 
 use std::path::{Path, PathBuf};
 
-#[doc(hidden)]
-pub use self::http::Undelivered;
 pub use self::http::prepare_tls;
 use self::http::{ADDRESS_LIST, Http, MAX_PAGE_BYTES, Refusal};
+#[doc(hidden)]
+pub use self::http::{Undelivered, set_spare_tls};
 #[doc(hidden)]
 pub use self::limit::limit_downloads;
 pub use self::model::{Model, origin};

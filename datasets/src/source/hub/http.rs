@@ -4,7 +4,7 @@
 
 use std::io::{self, Read};
 use std::path::PathBuf;
-use std::sync::{Arc, Once};
+use std::sync::{Arc, Once, OnceLock};
 use std::thread;
 use std::time::Duration;
 
@@ -31,6 +31,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(301);
 /// The largest size of one page of a list of files, in bytes.
 pub(super) const MAX_PAGE_BYTES: u64 = 64 << 20;
 pub(super) const ADDRESS_LIST: &str = "a list of addresses for a loading script, which Murmur does not run. Name those addresses as the text. To train on a file of this repository, add its path";
+const CERTIFICATES: &str =
+    "install the package ca-certificates, or name a file of trusted certificates in SSL_CERT_FILE";
 const MAX_REDIRECTS: usize = 10;
 /// Some servers, such as Wikimedia's, refuse requests that name no program.
 const USER_AGENT: &str = concat!("murmur/", env!("CARGO_PKG_VERSION"));
@@ -42,6 +44,13 @@ pub fn prepare_tls() {
         // Fails only if the process has already chosen another library, which serves as well.
         let _ = rustls::crypto::ring::default_provider().install_default();
     });
+}
+
+static SPARE_TLS: OnceLock<fn() -> io::Result<ClientConfig>> = OnceLock::new();
+
+/// Names the certificates that all downloads of this process trust if the system has none, as in a slim container.
+pub fn set_spare_tls(tls: fn() -> io::Result<ClientConfig>) {
+    SPARE_TLS.get_or_init(|| tls);
 }
 
 /// Why a server does not deliver a file.
@@ -203,24 +212,26 @@ impl Http {
 
     /// Takes the timeout for a connection, and for each part of an answer.
     pub fn with_patience(patience: Duration) -> Result<Self, Refusal> {
-        Self::build(patience, Policy::limited(MAX_REDIRECTS), token(), None)
+        Self::build(patience, || Policy::limited(MAX_REDIRECTS), token(), None)
     }
 
     /// Returns a client for addresses from strangers. It sends no token. It follows only redirects to `https` and within
     /// the user's Hub, so that a server cannot direct requests to plain `http` services in the user's network.
     pub fn anonymous(tls: Option<&ClientConfig>) -> Result<Self, Refusal> {
-        let redirects = Policy::custom(|next| {
-            let stays_on_hub = next
-                .previous()
-                .iter()
-                .chain([next.url()])
-                .all(|url| Server::of(url.as_str()) == Server::Hub);
-            if (stays_on_hub || next.url().scheme() == "https") && next.previous().len() < MAX_REDIRECTS {
-                next.follow()
-            } else {
-                next.stop()
-            }
-        });
+        let redirects = || {
+            Policy::custom(|next| {
+                let stays_on_hub = next
+                    .previous()
+                    .iter()
+                    .chain([next.url()])
+                    .all(|url| Server::of(url.as_str()) == Server::Hub);
+                if (stays_on_hub || next.url().scheme() == "https") && next.previous().len() < MAX_REDIRECTS {
+                    next.follow()
+                } else {
+                    next.stop()
+                }
+            })
+        };
         Ok(Self {
             is_anonymous: true,
             ..Self::build(STRANGER_PATIENCE, redirects, None, tls)?
@@ -229,24 +240,33 @@ impl Http {
 
     fn build(
         patience: Duration,
-        redirects: Policy,
+        redirects: fn() -> Policy,
         token: Option<String>,
         tls: Option<&ClientConfig>,
     ) -> Result<Self, Refusal> {
         prepare_tls();
-        let client = |redirects| {
-            let mut builder = Client::builder().connect_timeout(patience).timeout(patience);
-            if let Some(tls) = tls {
-                builder = builder.tls_backend_preconfigured(tls.clone());
-            }
-            let client = builder.user_agent(USER_AGENT).redirect(redirects).build();
-            client.map_err(|error| Refusal::Invalid(format!("cannot prepare downloads: {error}")))
+        let client = |redirects: fn() -> Policy| {
+            let build = |tls: Option<ClientConfig>| {
+                let mut builder = Client::builder().connect_timeout(patience).timeout(patience);
+                if let Some(tls) = tls {
+                    builder = builder.tls_backend_preconfigured(tls);
+                }
+                builder.user_agent(USER_AGENT).redirect(redirects()).build()
+            };
+            let client = build(tls.cloned()).or_else(|error| match SPARE_TLS.get().map(|spare| spare()) {
+                Some(Ok(spare)) => build(Some(spare)),
+                _ => Err(error),
+            });
+            client.map_err(|error| {
+                let cause = first_cause(&error);
+                Refusal::Invalid(format!("cannot prepare downloads: {cause}; {CERTIFICATES}"))
+            })
         };
         Ok(Self {
             client: client(redirects)?,
             token,
             is_anonymous: false,
-            direct: client(Policy::none())?,
+            direct: client(Policy::none)?,
             retries: ATTEMPTS,
             meter: None,
         })
@@ -392,9 +412,12 @@ fn send(
         let (is_invalid, error) = (error.is_builder(), error.without_url());
         let cause = std::error::Error::source(&error).map(ToString::to_string);
         let reason = cause.map_or(error.to_string(), |cause| format!("{error}: {cause}"));
-        match is_invalid {
-            true => Refusal::Invalid(format!("the address is not valid: {reason}")),
-            false => Refusal::Network(reason),
+        match first_cause(&error) {
+            _ if is_invalid => Refusal::Invalid(format!("the address is not valid: {reason}")),
+            cause if cause.contains("invalid peer certificate") => Refusal::Network(format!(
+                "the server is not trusted ({cause}); check this machine's date, {CERTIFICATES}"
+            )),
+            _ => Refusal::Network(reason),
         }
     })?;
     let (status, headers) = (answer.status(), answer.headers());
@@ -424,6 +447,10 @@ fn send(
         wait,
         code,
     })
+}
+
+fn first_cause(error: &dyn std::error::Error) -> String {
+    error.source().map_or_else(|| error.to_string(), first_cause)
 }
 
 pub(super) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {

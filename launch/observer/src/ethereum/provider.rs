@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use coordinatorless::evm::keccak;
+use coordinatorless::net::authorities;
+use iroh_relay::tls::default_provider;
 use reqwest::{StatusCode, Url};
 use serde_json::{Value, json};
 
@@ -99,7 +101,15 @@ impl Provider {
         // Chooses the cryptography for HTTPS. This fails, without harm, if another part of the program has already done
         // it.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let client = reqwest::blocking::Client::builder().timeout(PATIENCE).build()?;
+        let builder = || reqwest::blocking::Client::builder().timeout(PATIENCE);
+        let client = match builder().build() {
+            Ok(client) => client,
+            // A slim container has no certificates.
+            Err(_) => {
+                let tls = authorities().client_config(default_provider())?;
+                builder().tls_backend_preconfigured(tls).build()?
+            }
+        };
         Ok(Self { url, client })
     }
 

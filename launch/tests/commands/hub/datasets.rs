@@ -94,6 +94,8 @@ fn a_busy_or_renamed_repository_still_gives_whole_files_of_one_commit() {
     fs::write(home.join("cache/huggingface/token"), "of-this-test\n").unwrap();
     let mut command = prepare(&hub, home, "hf://datasets/a/old-name");
     command.env("HF_TOKEN", "");
+    // A slim container has no certificates.
+    command.env("SSL_CERT_FILE", "/dev/null").env_remove("SSL_CERT_DIR");
     assert_eq!(
         sources(command, home),
         [format!("hf://datasets/a/old-name@{COMMIT}/train.txt")]
