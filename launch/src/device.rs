@@ -9,7 +9,7 @@ use clap::Args;
 use observer::output::usage;
 use tch::{Device, Kind, Tensor};
 use trainer::config::ModelConfig;
-use trainer::device::{gpu_info, old_driver, release_gpu_cache};
+use trainer::device::{gpu_info, release_gpu_cache, unused_gpu};
 use trainer::local_round::set_threads;
 use trainer::model::Model;
 use trainer::placement::Placement;
@@ -137,7 +137,7 @@ pub fn device(name: Option<&str>) -> Result<Device> {
         "auto" if gpus > 0 && first_gpu_fault().is_none() => gpu(0),
         "auto" => {
             static TOLD: Once = Once::new();
-            TOLD.call_once(|| old_driver().into_iter().for_each(|reason| warn_of_cpu(&reason)));
+            TOLD.call_once(|| unused_gpu().into_iter().for_each(|reason| warn_of_cpu(&reason)));
             Ok(Device::Cpu)
         }
         "cuda" => gpu(0),

@@ -143,15 +143,52 @@ pub(crate) fn use_side_stream(gpu: usize) {
 
 /// Explains to a user why there is no GPU.
 pub fn why_no_gpu() -> String {
-    match &*REFUSAL {
+    unused_gpu().unwrap_or_else(|| match &*REFUSAL {
         Some(refusal) => format!("this libtorch computes on CPUs only ({refusal})"),
-        None => old_driver().unwrap_or_else(|| {
+        None => {
             let driver = driver_version().map_or_else(
                 || format!("no NVIDIA driver of version {} or newer shows a device", first_driver()),
                 |(major, minor)| format!("the NVIDIA driver for CUDA {major}.{minor} shows no device"),
             );
             format!("libtorch has its CUDA part, but {driver}")
-        }),
+        }
+    })
+}
+
+/// Explains to a user why libtorch cannot use this machine's GPU, and what helps. Returns `None` if libtorch has a GPU,
+/// or if the driver shows none.
+#[doc(hidden)]
+pub fn unused_gpu() -> Option<String> {
+    if gpus() > 0 {
+        return None;
+    }
+    let lacks_libraries = || {
+        let (refusal, card) = (REFUSAL.as_ref()?, Gpu::new(0)?);
+        let cure = cure_for_libraries(driver_version()?.0, card.capability()?);
+        Some(format!(
+            "libtorch lacks its libraries for GPUs ({refusal}). To use the {}, {cure}",
+            card.name()?
+        ))
+    };
+    let does_not_start = |code| {
+        format!(
+            "the NVIDIA driver does not start (CUDA error {code}), so libtorch has no GPU: check `nvidia-smi`, and restart the machine if the driver was updated"
+        )
+    };
+    old_driver()
+        .or_else(lacks_libraries)
+        .or_else(|| driver::start_error().map(does_not_start))
+}
+
+/// Says which libraries suit a driver for this major version of CUDA, and a card of this compute capability.
+fn cure_for_libraries(driver: u32, capability: (u32, u32)) -> String {
+    let install = "install PyTorch with its dependencies, or build Murmur's container with --build-arg GPU=1";
+    match (driver, capability < (7, 5)) {
+        (..OLDER_CUDA, true) => format!("install driver 525 or newer, and {OLDER_BUILD}"),
+        (_, true) => format!("install {OLDER_BUILD}"),
+        (..OLDER_CUDA, false) => format!("install driver 580 or newer; then {install}"),
+        (OLDER_CUDA, false) => format!("install {OLDER_BUILD}, since the default build needs driver 580 or newer"),
+        (_, false) => install.to_owned(),
     }
 }
 
@@ -226,6 +263,20 @@ pub(crate) fn allows_tf32() -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_cure_for_missing_libraries_suits_the_driver_and_the_card() {
+        for (driver, capability, words) in [
+            (13, (8, 9), "install PyTorch with"),
+            (12, (8, 9), "install PyTorch's build cu126"),
+            (11, (8, 9), "install driver 580"),
+            (13, (6, 1), "install PyTorch's build cu126"),
+            (11, (6, 1), "install driver 525"),
+        ] {
+            let cure = cure_for_libraries(driver, capability);
+            assert!(cure.starts_with(words), "{driver}, {capability:?}: {cure}");
+        }
+    }
 
     #[test]
     fn a_machine_without_gpus_is_told_why() {

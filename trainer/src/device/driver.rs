@@ -36,6 +36,19 @@ pub fn driver_version() -> Option<(u32, u32)> {
     Some((version / 1000, version % 1000 / 10))
 }
 
+/// Returns the error of a driver that is installed and does not start: `CUDA_ERROR_SYSTEM_NOT_READY`,
+/// `_SYSTEM_DRIVER_MISMATCH`, `_COMPAT_NOT_SUPPORTED_ON_DEVICE` or `_UNKNOWN`. A missing or hidden card is no such error.
+pub(super) fn start_error() -> Option<c_int> {
+    // SAFETY: `cuda.h` declares the function with this type, and it may be called any number of times.
+    let code = unsafe {
+        DRIVER
+            .as_ref()?
+            .get::<unsafe extern "C" fn(c_uint) -> c_int>("cuInit")
+            .ok()?(0)
+    };
+    matches!(code, 802..=804 | 999).then_some(code)
+}
+
 /// The driver's handle of a GPU.
 #[derive(Clone, Copy)]
 pub(super) struct Gpu(c_int);

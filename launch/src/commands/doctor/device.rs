@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use observer::output::{Bytes, count, describe as in_words};
 use serde_json::{Value, json};
 use tch::{Device, Kind, TchError, Tensor};
-use trainer::device::{driver_version, gpu_info, gpus, multiply, old_driver, release_gpu_cache, why_no_gpu};
+use trainer::device::{driver_version, gpu_info, gpus, multiply, release_gpu_cache, unused_gpu, why_no_gpu};
 
 use super::check::{Check, State};
 use crate::captured::try_sandbox;
@@ -80,8 +80,8 @@ pub fn explain(error: &str) -> String {
 
 /// Says why libtorch has no GPU, and what helps. Returns `None` if this machine shows no sign of one.
 fn missing_gpu() -> Option<String> {
-    if let Some(old) = old_driver() {
-        return Some(format!("Murmur uses the CPU, because {old}."));
+    if let Some(reason) = unused_gpu() {
+        return Some(format!("Murmur uses the CPU, because {reason}."));
     }
     if driver_version().is_some() || Path::new("/dev/nvidia0").exists() {
         return Some(format!(
