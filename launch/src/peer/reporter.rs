@@ -14,6 +14,7 @@ use coordinatorless::ticket::PeerAddr;
 use coordinatorless::types::{Finding, Hash, PeerId, Round, RunId, SignedVerdict};
 use observer::amendments::AmendmentEvent;
 use observer::awaited::Absences;
+use observer::commands::invite::guest_options;
 use observer::events::{
     Diagnosed, Entry, Event, EventLog, FileEval, ModelMetrics, OwnStatus, RoundTrained, Stage, Status, StatusFile, now,
 };
@@ -740,8 +741,9 @@ impl Reporter {
                     // Gathered friends share the votes at once.
                     let founder = founder.filter(|_| !self.lobby.is_waiting() || node.chain.has_open_rules());
                     let founder = founder.map(|text| text + "\n").unwrap_or_default();
+                    let options = guest_options(&self.dir.own_settings().unwrap_or_default());
                     format!(
-                        "Others can join with: murmur join {ticket}\n{advice}\n{founder}For a newer ticket: murmur ticket"
+                        "Others can join with: murmur join {ticket}{options}\n{advice}\n{founder}For a newer ticket: murmur ticket"
                     )
                 }
             };

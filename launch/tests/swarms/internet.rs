@@ -58,7 +58,8 @@ fn printed(home: &Path, name: &str, start: &str) -> String {
 }
 
 fn first_ticket(home: &Path, name: &str) -> String {
-    printed(home, name, "Others can join with: murmur join ")
+    let words = printed(home, name, "Others can join with: murmur join ");
+    words.split(' ').next().unwrap().to_owned()
 }
 
 #[test]
@@ -76,6 +77,8 @@ fn the_first_ticket_names_relay_and_public_address_even_on_a_system_without_cert
         let no_certificates = [("SSL_CERT_FILE", "empty.pem"), ("SSL_CERT_DIR", "empty")];
         let peer = spawn(home, "a", &[args, &local, &CPU].concat(), &no_certificates);
         let own = first_ticket(home, "a").parse::<Ticket>().unwrap().peers.remove(0);
+        let option = format!(" --relay {url}\n");
+        assert!(said(home, "a").contains(&option), "{}", said(home, "a"));
         leave(home, "a", peer);
         assert_eq!(own.relay.as_ref(), Some(&url));
         assert!(!said(home, "a").contains("public_address"), "{}", said(home, "a"));

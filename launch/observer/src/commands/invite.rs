@@ -1,5 +1,7 @@
 //! `murmur invite` and `murmur ticket`: tickets with and without a pass.
 
+use std::path::Path;
+
 use anyhow::Result;
 use clap::Args;
 use coordinatorless::chain::ChainState;
@@ -13,8 +15,8 @@ use serde_json::json;
 
 use super::ledger::state_after;
 use crate::health::time;
-use crate::output::{count, print_json, usage};
-use crate::peer_dir::{DirArg, PeerDir};
+use crate::output::{count, print_json, quoted, usage};
+use crate::peer_dir::{DirArg, OwnSettings, PeerDir};
 use crate::peer_view::PeerView;
 use crate::slots;
 
@@ -53,9 +55,27 @@ pub(super) fn last_state(dir: &PeerDir) -> Result<(ChainState, RunConfig)> {
     Ok((state, agreed.settings))
 }
 
+/// Returns the options that a guest of this peer needs after the ticket, each with a space before it. All members must name
+/// a run's own relay.
+#[doc(hidden)]
+pub fn guest_options(settings: &OwnSettings) -> String {
+    let own_relay = settings.relay.as_deref().filter(|relay| relay.contains("://"));
+    own_relay.map_or_else(String::new, |url| format!(" --relay {}", quoted(Path::new(url))))
+}
+
+/// Leaves the standard output to the ticket, which scripts read.
+fn tell_options(settings: &OwnSettings) {
+    let options = guest_options(settings);
+    if !options.is_empty() {
+        eprintln!("The run has its own relay, so guests add this to their command:{options}");
+    }
+}
+
 pub(super) fn ticket(args: &DirArg) -> Result<()> {
     let dir = slots::find_or_joining(args)?;
-    println!("{}", PeerView::read(&dir).ticket()?);
+    let peer = PeerView::read(&dir);
+    println!("{}", peer.ticket()?);
+    tell_options(&peer.settings);
     // The ticket is valid even if the records cannot be read.
     if guest_list(&dir).is_ok_and(|list| list.is_some()) {
         eprintln!("The run is private, so only its members can use this ticket. Guests need one from `murmur invite`.");
@@ -117,6 +137,7 @@ pub fn run(args: &InviteArgs) -> Result<()> {
         return print_json(&json!({"ticket": ticket, "pass": pass, "seats": terms.seats, "expires": terms.expires}));
     }
     println!("{ticket}");
+    tell_options(&peer.settings);
     let effect = match state.is_open(&config) {
         true => "its holders skip the entry test, and vote without an audit",
         false => "it opens the run's text and model",

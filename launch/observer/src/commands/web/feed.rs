@@ -16,6 +16,7 @@ use tokio::sync::broadcast;
 use crate::about::About;
 use crate::amendments::Amendments;
 use crate::awaited::AwaitedMember;
+use crate::commands::invite::guest_options;
 use crate::events::{Event, Line, RoundTrained, Status, Tail};
 use crate::held_out::HeldOutLosses;
 use crate::news::news;
@@ -54,6 +55,9 @@ struct PublicView {
     before_status: Option<String>,
     /// Whether newcomers need an invitation.
     is_private: bool,
+    /// The options that follow the ticket in a newcomer's command.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    join_options: String,
     /// The last round with training, once training is complete.
     trained_round: Option<u64>,
     standing: Option<Standing>,
@@ -93,6 +97,11 @@ impl PublicView {
             is_live: peer.is_live,
             before_status,
             is_private,
+            join_options: if is_private {
+                String::new()
+            } else {
+                guest_options(&peer.settings)
+            },
             trained_round,
             standing,
             awaited: awaited.unwrap_or_default(),

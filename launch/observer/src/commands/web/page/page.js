@@ -107,7 +107,7 @@ function draw(update) {
   at("private").hidden = !update.is_private;
   const { ticket, founder, place } = update.standing ?? {};
   at("standing").textContent = [ticket, founder, place].filter(Boolean).join(" ");
-  join(update.is_private ? null : status.ticket);
+  join(update.is_private ? null : status.ticket, update.join_options ?? "");
   if (update.samples.length) samples();
   if (update.news.length) news();
   steering();
@@ -171,11 +171,11 @@ function members(status) {
   at("member-rows").replaceChildren(...rows);
 }
 
-function join(ticket) {
+function join(ticket, options) {
   at("join").hidden = !ticket;
   // A new ticket comes with every round. The one shown stays while somebody may be copying it.
   if (!ticket || at("join").matches(":hover, :focus-within")) return;
-  at("command").textContent = `murmur join ${ticket}`;
+  at("command").textContent = `murmur join ${ticket}${options}`;
 }
 at("more").ontoggle = () => (at("code").src = `ticket.svg?${Date.now()}`);
 
