@@ -11,6 +11,7 @@
 //! | `lookup.rs` | addresses that peers publish on iroh's servers or on a DHT |
 //! | `nearby.rs` | finds peers in the local network |
 //! | `scope.rs` | public and private addresses |
+//! | `reach.rs` | which private addresses are worth a packet |
 //! | `https.rs` | trusted certificates; the proxy |
 //! | `links.rs` | one lasting connection to each member |
 //! | `frames.rs` | the format of frames on a link |
@@ -77,6 +78,7 @@ mod nearby;
 mod pace;
 mod pool;
 mod queue;
+mod reach;
 mod relay;
 mod requests;
 mod scope;
@@ -273,11 +275,14 @@ impl Net {
             let lookup = MemoryLookup::new();
             let (meter, gate) = (Meter::default(), Gate::new(Door::new(config.run, admission)));
             let book = Arc::new(Book::open(&config, lookup.clone(), gate.clone()));
-            let endpoint = endpoint::bind(&config, lookup, &meter, &gate).await?;
+            let endpoint = endpoint::bind(&config, lookup.clone(), &meter, &gate).await?;
+            let gossip = Gossip::builder()
+                .max_message_size(gossip::MAX_MESSAGE)
+                .spawn(endpoint.clone());
             let upload = Arc::new(Upload::new(config.max_upload));
             let download = config.max_download.map(|bytes| Arc::new(Rate::new(bytes)));
             let opened = async {
-                let dht = lookup::add(&endpoint, &config, &book)?;
+                let dht = lookup::add(&endpoint, &config, &book, lookup)?;
                 let blobs = Blobs::open(&config.dir, endpoint.clone(), download.clone()).await?;
                 Ok((dht, blobs))
             };
@@ -289,9 +294,6 @@ impl Net {
                 }
             };
             gate.door.set_endpoint(Some(endpoint.clone()));
-            let gossip = Gossip::builder()
-                .max_message_size(gossip::MAX_MESSAGE)
-                .spawn(endpoint.clone());
             let [link_alpn, sync_alpn, data_alpn] = ["link", "sync", "data"].map(|name| alpn(name, config.run));
             let data = DataServer::new(gate.clone(), upload.clone());
             let links = Links::new(
@@ -369,7 +371,13 @@ impl Net {
     /// # Errors
     /// Why the relay was not reached. This peer keeps trying.
     pub fn reach_relay(&self, limit: Duration) -> BoxFuture<'_, Result<(), String>> {
-        endpoint::reach_relay(&self.inner.endpoint, limit).boxed()
+        async move {
+            endpoint::reach_relay(&self.inner.endpoint, limit).await?;
+            // The relay has told this peer its public address. The endpoint never forgets an address that it has dialled.
+            self.inner.book.review(&self.inner.endpoint.addr());
+            Ok(())
+        }
+        .boxed()
     }
 
     /// Adds an address to [`Net::addr`] that this peer cannot find out itself, such as a router's forwarded port.

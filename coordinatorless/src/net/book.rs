@@ -8,6 +8,8 @@
 //! member's addresses, and a peer with a new link receives members' cards first. A stranger's card could also name any
 //! machine as its address, so this peer uses only a part of the addresses in it ([`Book::public_part`]).
 //!
+//! **Private addresses** are dialled only if they may be reachable from here (module `reach`).
+//!
 //! **When the addresses of all peers change at once**, no peer can tell the others the new ones. The members must still
 //! find each other, for example after all of them were switched off:
 //! - The book is stored on disk, with the cards of current and former members.
@@ -34,6 +36,7 @@ use iroh::{EndpointAddr, PublicKey, RelayUrl, SecretKey, TransportAddr};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::endpoint::{Gate, peer_id, public_key, spare_ports};
+use super::reach::{is_elsewhere, is_only_private, public_ipv4, reachable};
 use super::scope::{Network, network};
 use super::{NetConfig, Relay};
 use crate::ticket::{PeerAddr, WireAddr, base32, unbase32};
@@ -105,6 +108,7 @@ pub(super) struct Book {
     run: RunId,
     /// The relay that the user named.
     relay: Option<RelayUrl>,
+    uses_relay: bool,
     dir: PathBuf,
     lookup: MemoryLookup,
     gate: Gate,
@@ -123,8 +127,15 @@ struct Entries {
     peers: BTreeMap<PeerId, Entry>,
     /// The number of changes so far.
     changes: u64,
+    own: OwnPlace,
+}
+
+#[derive(Debug, Default)]
+struct OwnPlace {
     /// The kinds of private networks that this peer is in.
     networks: BTreeSet<Network>,
+    /// This peer's public IPv4 addresses.
+    public: Vec<IpAddr>,
 }
 
 #[derive(Debug)]
@@ -139,7 +150,9 @@ struct Entry {
     reached: Option<SocketAddr>,
     /// The address in the local network from which the peer last called. No connection has confirmed this address.
     nearby: Option<SocketAddr>,
-    /// Whether the user named the peer, or it is or was a member. Then all of its addresses are used.
+    /// Private addresses that the user gave as the only way to the peer. They are dialled until its next card arrives.
+    insisted: BTreeSet<SocketAddr>,
+    /// Whether the user named the peer, or it is or was a member. Then the limits for strangers' addresses do not apply.
     trusted: bool,
     /// The value of [`Entries::changes`] when this entry last changed.
     changed: u64,
@@ -156,6 +169,7 @@ impl Book {
             secret: SecretKey::from_bytes(&config.secret),
             run: config.run,
             relay,
+            uses_relay: config.relay != Relay::None,
             dir: config.dir.clone(),
             lookup,
             gate,
@@ -183,6 +197,9 @@ impl Book {
     pub fn know(&self, addr: EndpointAddr) {
         self.change(addr.id, |entry| {
             entry.trusted = true;
+            if is_only_private(&addr, self.uses_relay) {
+                entry.insisted.extend(addr.ip_addrs());
+            }
             entry.addr.addrs.extend(addr.addrs);
         });
     }
@@ -226,11 +243,7 @@ impl Book {
             return;
         }
         let (peer, mut entries) = (peer_id(id), self.entries());
-        let Entries {
-            peers,
-            changes,
-            networks,
-        } = &mut *entries;
+        let Entries { peers, changes, own } = &mut *entries;
         if !peers.contains_key(&peer) && peers.len() >= MAX_PEERS {
             let spare = peers.iter().filter(|(id, _)| !self.gate.is_member(id));
             let Some(oldest) = spare
@@ -250,22 +263,25 @@ impl Book {
             card: Vec::new(),
             reached: None,
             nearby: None,
+            insisted: BTreeSet::new(),
             trusted: false,
             changed: 0,
         });
         entry.changed = *changes;
         change(entry);
         entry.trusted |= self.gate.is_member(&peer);
-        self.lookup.set_endpoint_info(self.candidates(networks, entry));
+        self.lookup.set_endpoint_info(self.candidates(own, entry));
     }
 
     /// Returns the addresses at which a peer is dialled. While the endpoint has no connection to the peer, it tries all
     /// of them at once.
-    fn candidates(&self, networks: &BTreeSet<Network>, entry: &Entry) -> EndpointAddr {
+    fn candidates(&self, own: &OwnPlace, entry: &Entry) -> EndpointAddr {
+        let is_elsewhere = is_elsewhere(&own.public, &entry.addr, entry.reached);
         if !entry.trusted {
-            return self.public_part(networks, &entry.addr);
+            return reachable(self.public_part(&own.networks, &entry.addr), is_elsewhere);
         }
-        let mut addr = entry.addr.clone();
+        let mut addr = reachable(entry.addr.clone(), is_elsewhere);
+        addr.addrs.extend(entry.insisted.iter().copied().map(TransportAddr::Ip));
         addr.addrs.extend(self.relay.clone().map(TransportAddr::Relay));
         addr.addrs.extend(entry.nearby.map(TransportAddr::Ip));
         if let Some(mut at) = entry.reached {
@@ -301,14 +317,31 @@ impl Book {
         used
     }
 
+    /// Notes this peer's own address, and chooses all peers' addresses anew, since this machine's routes may have changed.
+    pub fn review(&self, addr: &EndpointAddr) {
+        let mut entries = self.entries();
+        entries.own.public = public_ipv4(addr.ip_addrs());
+        for entry in entries.peers.values() {
+            self.lookup.set_endpoint_info(self.candidates(&entries.own, entry));
+        }
+    }
+
+    /// Removes the private addresses that cannot be reached from an address that a lookup service has found.
+    pub fn reachable_part(&self, addr: EndpointAddr) -> EndpointAddr {
+        let entries = self.entries();
+        let reached = entries.peers.get(&peer_id(addr.id)).and_then(|entry| entry.reached);
+        let is_elsewhere = is_elsewhere(&entries.own.public, &addr, reached);
+        reachable(addr, is_elsewhere)
+    }
+
     /// Lets the endpoint use all addresses of peers that have become members.
     pub fn update_members(&self) {
         let mut entries = self.entries();
-        let Entries { peers, networks, .. } = &mut *entries;
+        let Entries { peers, own, .. } = &mut *entries;
         for (id, entry) in peers {
             if !entry.trusted && self.gate.is_member(id) {
                 entry.trusted = true;
-                self.lookup.set_endpoint_info(self.candidates(networks, entry));
+                self.lookup.set_endpoint_info(self.candidates(own, entry));
             }
         }
     }
@@ -319,7 +352,7 @@ impl Book {
         let entries = self.entries();
         let stated = |entry: &Entry| match entry.trusted {
             true => entry.addr.clone(),
-            false => self.public_part(&entries.networks, &entry.addr),
+            false => self.public_part(&entries.own.networks, &entry.addr),
         };
         entries.peers.values().map(stated).collect()
     }
@@ -382,7 +415,7 @@ impl Book {
     /// Returns a new signed card with this peer's address. Notes the kinds of private networks that this peer is in.
     pub fn own_card(&self, addr: &EndpointAddr) -> Vec<u8> {
         let networks = addr.ip_addrs().filter_map(|at| network(at.ip()));
-        self.entries().networks = networks.collect();
+        self.entries().own.networks = networks.collect();
         let addr = WireAddr::from(&PeerAddr::from(addr));
         let wall = SystemTime::now()
             .duration_since(UNIX_EPOCH)
@@ -441,6 +474,7 @@ impl Book {
         self.change(key, |entry| {
             if entry.stamp < card.stamp {
                 (entry.addr, entry.stamp, entry.card) = (endpoint, card.stamp, bytes.to_vec());
+                entry.insisted.clear();
             }
         });
         Ok(())

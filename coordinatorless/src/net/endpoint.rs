@@ -40,6 +40,7 @@ use super::congestion::Congestion;
 use super::door::{Door, code_of};
 use super::https::{authorities, proxy_for};
 use super::pace::PAUSE;
+use super::reach::{is_only_private, reachable};
 use super::scope::network;
 use super::stale::StaleConnections;
 use super::{LINK, NetConfig, NetError, Relay, text_of};
@@ -122,7 +123,10 @@ fn remember_port(endpoint: &Endpoint, config: &NetConfig, last: Option<u16>) {
 pub(super) async fn bind_outgoing(config: &NetConfig) -> Result<Endpoint, NetError> {
     let lookup = MemoryLookup::new();
     for addr in &config.known {
-        lookup.add_endpoint_info(addr.clone());
+        lookup.add_endpoint_info(match is_only_private(addr, config.relay != Relay::None) {
+            true => addr.clone(),
+            false => reachable(addr.clone(), false),
+        });
     }
     let bound = builder(config, lookup, 0)?.bind().await;
     bound.map_err(|error| explain(error, config.bind))

@@ -10,8 +10,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
 use iroh::address_lookup::{
-    AddrFilter, AddressLookup, AddressLookupBuilder, DnsAddressLookup, Error, Item, PkarrPublisher, PkarrResolver,
+    AddrFilter, AddressLookup, AddressLookupBuilder, DnsAddressLookup, Error, Item, MemoryLookup, PkarrPublisher,
+    PkarrResolver,
 };
 use iroh::{Endpoint, PublicKey};
 use iroh_mainline_address_lookup::DhtAddressLookup;
@@ -40,10 +42,16 @@ impl<L: AddressLookup> AddressLookup for Trusted<L> {
         let mut asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
         asked.retain(|_, at| at.elapsed() < PAUSE);
         let is_new = !asked.contains_key(&peer);
-        is_new.then(|| {
+        let found = is_new.then(|| {
             asked.insert(peer, Instant::now());
             self.lookup.resolve(peer)
-        })?
+        })??;
+        let book = self.book.clone();
+        let reachable = move |item: Item| {
+            let addr = book.reachable_part(item.to_endpoint_addr());
+            Item::new(addr.into(), item.provenance(), item.last_updated())
+        };
+        Some(found.map_ok(reachable).boxed())
     }
 }
 
@@ -51,15 +59,20 @@ impl<L: AddressLookup> AddressLookup for Trusted<L> {
 /// With `--dht`, returns the DHT, on which the caller must publish the address. On the DHT, others see only the URL of
 /// this peer's relay or, without a relay, its IP addresses.
 ///
+/// Removes all other services but `of_book`. `iroh-gossip` adds one that would bring back the addresses that the book omits.
+///
 /// # Errors
 /// [`NetError::Bind`] if the socket for the DHT cannot be opened.
 pub(super) fn add(
     endpoint: &Endpoint,
     config: &NetConfig,
     book: &Arc<Book>,
+    of_book: MemoryLookup,
 ) -> Result<Option<DhtAddressLookup>, NetError> {
     let failed = |error: &dyn std::error::Error| NetError::Bind(error.to_string());
     let services = endpoint.address_lookup().map_err(|error| failed(&error))?;
+    services.clear();
+    services.add(of_book);
     if config.relay == Relay::Default {
         let publisher = PkarrPublisher::n0_dns().into_address_lookup(endpoint);
         services.add(publisher.map_err(|error| failed(&error))?);

@@ -40,6 +40,7 @@ pub(super) async fn announce_moves(
             Err(_) => {}
         }
         let addr = endpoint::address(&endpoint).await;
+        book.review(&addr);
         let card = Bytes::from(book.own_card(&addr));
         links.send_card(&card);
         if announced.as_ref() == Some(&addr) {
