@@ -12,6 +12,7 @@
 //! | `nearby.rs` | finds peers in the local network |
 //! | `scope.rs` | public and private addresses |
 //! | `reach.rs` | which private addresses are worth a packet |
+//! | `obstacle.rs` | why a path is relayed |
 //! | `https.rs` | trusted certificates; the proxy |
 //! | `links.rs` | one lasting connection to each member |
 //! | `frames.rs` | the format of frames on a link |
@@ -75,6 +76,7 @@ mod links;
 mod lookup;
 mod moves;
 mod nearby;
+mod obstacle;
 mod pace;
 mod pool;
 mod queue;
@@ -94,6 +96,8 @@ pub use dial::DialError;
 pub use door::{Access, Admission};
 pub(crate) use frames::FRAME_HEADER;
 pub use https::{authorities, proxy_for};
+#[doc(hidden)]
+pub use obstacle::Obstacle;
 pub use pace::Pace;
 pub(crate) use pace::keeps_pace;
 pub use relay::{RelayCertificate, RelayServer};
@@ -459,6 +463,12 @@ impl Net {
     /// Peers whose link has found no direct path, and goes through a relay.
     pub fn relayed(&self) -> Vec<PeerId> {
         self.inner.links.relayed()
+    }
+
+    /// Returns what keeps this peer from direct paths, if links are relayed.
+    #[doc(hidden)]
+    pub fn obstacle(&self) -> Obstacle {
+        Obstacle::of(&self.inner.endpoint.addr())
     }
 
     /// Peers with any open connection: a link, or one for requests, data or blobs.

@@ -35,6 +35,11 @@ fn source(to: IpAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
+/// Returns the IPv4 address from which this machine sends to the internet.
+pub(super) fn default_source() -> Option<IpAddr> {
+    source(ANYWHERE.0.into())
+}
+
 /// Removes the private addresses that cannot be reached from here.
 pub(super) fn reachable(mut addr: EndpointAddr, is_elsewhere: bool) -> EndpointAddr {
     addr.addrs.retain(|one| match one {

@@ -141,7 +141,7 @@ impl Reporter {
             stopped_at: former.as_ref().map(|former| (former.round, former.model_root)),
             logged: logged_rounds(&dir),
             val_loss: former.and_then(|former| former.val_loss),
-            flow: Traffic::default(),
+            flow: Traffic::new(&shared.peer.local),
             amended: Hash::default(),
             sizing: Default::default(),
             length: Default::default(),
