@@ -36,6 +36,7 @@ mod checkup;
 mod conditions;
 mod ending;
 mod gathering;
+mod lag;
 mod length;
 mod pace;
 mod sets;

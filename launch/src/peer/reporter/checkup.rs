@@ -19,6 +19,7 @@ use observer::rest::{Traffic, due};
 use tokio::sync::watch;
 
 use super::conditions::{Condition, Conditions, Kind};
+use super::lag::{Lag, Position};
 use super::pace::{Pace, Signs};
 use super::verdicts::Verdicts;
 use super::{ending, votes};
@@ -64,6 +65,7 @@ pub struct Checkup {
     /// Number of rounds in a row that did not count this peer's work, and the reason in the last one (`reason`).
     missed: u64,
     reason: Option<Reason>,
+    lag: Lag,
     pace: Pace,
     verdicts: Verdicts,
 }
@@ -91,6 +93,7 @@ impl Checkup {
             has_decided: false,
             missed: 0,
             reason: None,
+            lag: Lag::default(),
             verdicts: Verdicts::default(),
         }
     }
@@ -146,8 +149,12 @@ impl Checkup {
         let facts = self.facts(node);
         let waiting = self.waiting(node);
         let mut all = self.without_training(node, waiting.is_some(), losses);
+        if !all.list.is_empty() || self.place == Place::Server || self.place.waits() {
+            self.lag.excuse();
+        }
         if all.list.is_empty() {
             all = self.of_model(node, learning);
+            all.list.extend(self.lag.judge(Position::of(node, &self.me)));
             all.list.extend(self.of_own_work(&facts));
             all.list.extend(self.of_others(node, &facts, waiting));
             // A server with the votes decides no round until a worker comes.
