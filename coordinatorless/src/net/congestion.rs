@@ -21,12 +21,22 @@
 //! A route can become longer, and other programs can keep the router's queue full. So the shortest round trip is
 //! forgotten after two [`PERIOD`]s. Each period begins with a pause in which all connections of this peer empty their
 //! queue together, or they would take their own queue for distance.
+//!
+//! TCP fills a queue of any length, and a connection that yields to each long queue would starve beside it. So the pause
+//! also tests whether the queue is this peer's own (module `rivals`). If it is not, the connection follows TCP's rules
+//! (module `cubic`) instead of the table, until a later test finds the other traffic gone.
 
 use std::any::Any;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use iroh::endpoint::{Controller, ControllerFactory, RttEstimator};
+
+mod cubic;
+mod rivals;
+
+use cubic::Cubic;
+use rivals::{Rivals, WHILE_TESTING};
 
 /// A shorter queue counts as none, since Wi-Fi and busy processors delay packets as much.
 const SHORT_QUEUE: Duration = Duration::from_millis(20);
@@ -55,7 +65,8 @@ const FIRST_GROWTH: f64 = 1.0 / 16.0;
 /// The share of the line that a connection uses while it empties the queue.
 const WHILE_DRAINING: f64 = 0.75;
 
-/// Makes the controllers of one endpoint, whose periods begin together.
+/// Makes the controllers of one endpoint, whose periods begin together. They begin by the wall clock, so that peers which
+/// share a line also pause together, and do not take each other for rivals.
 #[derive(Debug)]
 pub(super) struct Congestion {
     epoch: Instant,
@@ -63,7 +74,13 @@ pub(super) struct Congestion {
 
 impl Congestion {
     pub fn new() -> Arc<Self> {
-        Arc::new(Self { epoch: Instant::now() })
+        let (now, wall) = (
+            Instant::now(),
+            SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
+        );
+        let into_period = Duration::from_millis((wall.as_millis() % PERIOD.as_millis()) as u64);
+        let epoch = now.checked_sub(into_period).unwrap_or(now);
+        Arc::new(Self { epoch })
     }
 }
 
@@ -97,6 +114,11 @@ struct Window {
     unjudged: u8,
     /// The smaller window that empties the queue. It holds until one unjudged round trip is left.
     draining: Option<f64>,
+    /// The last round trip, if data was waiting to be sent.
+    busy_trip: Option<Trip>,
+    rivals: Rivals,
+    /// The window's growth while the connection competes with rivals.
+    competing: Option<Cubic>,
 }
 
 /// The measurements of one round trip. It ends when a packet that was sent during it is acknowledged.
@@ -141,6 +163,9 @@ impl Window {
             unqueued: 1.0,
             unjudged: 0,
             draining: None,
+            busy_trip: None,
+            rivals: Rivals::new(),
+            competing: None,
         }
     }
 
@@ -152,16 +177,42 @@ impl Window {
         self.trip.longest = self.trip.longest.max(rtt);
         self.trip.delivered += bytes as f64;
         self.trip.is_busy |= is_busy;
-        if is_busy && self.unjudged == 0 && self.counts_as_none(self.queue(rtt)) {
-            self.resize(self.bytes + self.growth * bytes as f64);
+        self.rivals.observe(now, rtt);
+        if is_busy {
+            self.grow(now, rtt, bytes as f64);
         }
         if sent > self.trip.began {
             let trip = std::mem::replace(&mut self.trip, Trip::new(now));
+            self.busy_trip = trip.is_busy.then(|| trip.clone());
             match self.unjudged {
+                0 if self.competing.is_some() => {}
                 0 => self.judge(&trip),
                 _ => self.unjudged -= 1,
             }
             self.draining = self.draining.filter(|_| self.unjudged > 1);
+            if self.unjudged == 0 {
+                self.choose_rules(now);
+            }
+        }
+    }
+
+    fn grow(&mut self, now: Instant, rtt: Duration, delivered: f64) {
+        if let Some(cubic) = self.competing {
+            self.resize(self.packet * cubic.on_ack(now, self.bytes / self.packet, delivered / self.packet));
+        } else if self.unjudged == 0 && self.counts_as_none(self.queue(rtt)) {
+            self.resize(self.bytes + self.growth * delivered);
+        }
+    }
+
+    /// Begins or stops to compete, as the last test says.
+    fn choose_rules(&mut self, now: Instant) {
+        self.rivals.conclude();
+        if self.rivals.are_present() {
+            self.competing
+                .get_or_insert(Cubic::catching_up(now, self.bytes / self.packet));
+            self.growth = FIRST_GROWTH;
+        } else {
+            self.competing = None;
         }
     }
 
@@ -173,9 +224,19 @@ impl Window {
         }
         self.shortest = [Duration::MAX, self.shortest[0]];
         self.shallow = self.shallow.filter(|(_, last)| period <= *last);
+        let last = self.busy_trip.as_ref();
+        let is_tested = self.rivals.begin_test(now, last.map(|trip| trip.shortest));
         // A window that still doubles has caused no queue.
-        if self.growth < 1.0 {
-            (self.draining, self.unjudged) = (Some(self.without_loss(self.unqueued * WHILE_DRAINING)), 3);
+        if is_tested || self.growth < 1.0 {
+            // A window that grows is larger than the one that has caused the last round trip.
+            let delivered = last.filter(|_| is_tested).map_or(self.bytes, |trip| trip.delivered);
+            let halved = self.bytes.min(delivered) * WHILE_TESTING;
+            // The test of another connection needs all windows halved.
+            let window = match self.competing {
+                Some(_) => halved,
+                None => halved.min(self.without_loss(self.unqueued * WHILE_DRAINING)),
+            };
+            (self.draining, self.unjudged) = (Some(window), 3);
         }
     }
 
@@ -237,7 +298,11 @@ impl Controller for Window {
         self.on_delivered(now, sent, bytes, !app_limited);
     }
 
-    fn on_congestion_event(&mut self, _: Instant, _: Instant, is_outage: bool, is_ecn: bool, lost: u64, _: u64) {
+    fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_outage: bool, is_ecn: bool, lost: u64, _: u64) {
+        if let Some(cubic) = self.competing.as_mut().filter(|cubic| cubic.covers(sent)) {
+            let packets = cubic.on_loss(now, self.bytes / self.packet);
+            self.resize(self.packet * packets);
+        }
         self.trip.lost += lost as f64;
         self.trip.is_marked |= is_ecn;
         if is_outage {

@@ -1,6 +1,7 @@
 //! Sends over a simulated line of one router, in steps of a millisecond.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use super::*;
 
@@ -25,6 +26,29 @@ const HOME: Line = Line {
     later_ms: None,
 };
 
+/// The traffic on a line.
+#[derive(Clone)]
+struct Senders {
+    /// Murmur's flows, which begin one after the other within six seconds from `begin_ms` on.
+    flows: u64,
+    begin_ms: u64,
+    /// The time at which the periods of each flow begin. The flows of one peer have one clock.
+    clock_ms: fn(u64) -> u64,
+    has_reno: bool,
+    /// The time in which TCP with Cubic sends.
+    cubic_ms: Option<Range<u64>>,
+}
+
+fn murmur(flows: u64) -> Senders {
+    Senders {
+        flows,
+        begin_ms: 0,
+        clock_ms: |_| 0,
+        has_reno: false,
+        cubic_ms: None,
+    }
+}
+
 enum Control {
     Murmur(Box<Window>),
     /// TCP with Reno's growth and Cubic's reaction to loss. `since` is the time of that reaction.
@@ -32,11 +56,16 @@ enum Control {
         packets: f64,
         since: Option<u64>,
     },
+    /// TCP with Cubic, which is in slow start until its first loss.
+    Cubic {
+        packets: f64,
+        curve: Option<Cubic>,
+    },
 }
 
 struct Flow {
     control: Control,
-    begins_ms: u64,
+    sends_ms: Range<u64>,
     /// For each packet on its way: when its fate is known, when it was sent, and whether it is lost.
     flying: VecDeque<(u64, u64, bool)>,
     /// The packets that pacing allows.
@@ -49,25 +78,32 @@ struct Outcome {
     /// The share of the line that each flow got in the last 40 of 60 seconds.
     shares: Vec<f64>,
     median_queue_ms: f64,
+    /// The queue that nine tenths of the last 30 seconds stay below.
+    late_queue_ms: f64,
     overflow_share: f64,
 }
 
-/// Simulates Murmur's flows, which begin one after the other within six seconds, and one of TCP if `has_tcp`.
-fn send(line: Line, flows: u64, has_tcp: bool) -> Outcome {
+/// Simulates a minute. Murmur's flows come first in the outcome.
+fn send(line: Line, senders: Senders) -> Outcome {
     let epoch = Instant::now();
     let at = |ms| epoch + Duration::from_millis(ms);
-    let apart = 6000 / flows;
-    let murmur = (0..flows).map(|n| {
-        (
-            Control::Murmur(Window::new(epoch, at(apart * n), PACKET).into()),
-            apart * n,
-        )
+    let murmur = (0..senders.flows).map(|n| {
+        let begins = senders.begin_ms + 6000 / senders.flows * n;
+        let window = Window::new(at((senders.clock_ms)(n)), at(begins), PACKET);
+        (Control::Murmur(window.into()), begins..u64::MAX)
     });
-    let (packets, since) = (10.0, None);
-    let all = murmur.chain(has_tcp.then_some((Control::Tcp { packets, since }, 0)));
-    let flow = |(control, begins_ms)| Flow {
+    let (packets, since, curve) = (10.0, None, None);
+    let reno = senders
+        .has_reno
+        .then_some((Control::Tcp { packets, since }, 0..u64::MAX));
+    let cubic = senders
+        .cubic_ms
+        .clone()
+        .map(|ms| (Control::Cubic { packets, curve }, ms));
+    let all = murmur.chain(reno).chain(cubic);
+    let flow = |(control, sends_ms)| Flow {
         control,
-        begins_ms,
+        sends_ms,
         flying: VecDeque::new(),
         credit: 0.0,
         rtt_ms: line.round_trip_ms,
@@ -93,16 +129,23 @@ fn send(line: Line, flows: u64, has_tcp: bool) -> Outcome {
                     (Control::Tcp { packets, since }, true) if Some(began) > *since => {
                         (*packets, *since) = ((0.7 * *packets).max(2.0), Some(now));
                     }
-                    (Control::Tcp { .. }, true) => {}
+                    (Control::Cubic { packets, curve }, false) => {
+                        *packets = curve.map_or(*packets + 1.0, |curve| curve.on_ack(at(now), *packets, 1.0));
+                    }
+                    (Control::Cubic { packets, curve }, true) if curve.is_none_or(|curve| curve.covers(at(began))) => {
+                        let curve = curve.get_or_insert(Cubic::new(at(now), *packets));
+                        *packets = curve.on_loss(at(now), *packets).max(2.0);
+                    }
+                    (Control::Tcp { .. } | Control::Cubic { .. }, true) => {}
                 }
             }
             let window = match &flow.control {
                 Control::Murmur(window) => window.window() as f64 / f64::from(PACKET),
-                Control::Tcp { packets, .. } => *packets,
+                Control::Tcp { packets, .. } | Control::Cubic { packets, .. } => *packets,
             };
             let pace = 1.25 * window / flow.rtt_ms.max(1) as f64;
             flow.credit = (flow.credit + pace).min(2.0 + 2.0 * pace);
-            while now >= flow.begins_ms && flow.credit >= 1.0 && flow.flying.len() as f64 + 1.0 <= window {
+            while flow.sends_ms.contains(&now) && flow.credit >= 1.0 && flow.flying.len() as f64 + 1.0 <= window {
                 dice = dice.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                 free_at = free_at.max(now as f64);
                 let overflow = free_at - now as f64 > line.queue_ms;
@@ -114,6 +157,8 @@ fn send(line: Line, flows: u64, has_tcp: bool) -> Outcome {
         }
         queues.push((free_at - now as f64).max(0.0));
     }
+    let mut late = queues[30_000..].to_vec();
+    late.sort_by(f64::total_cmp);
     queues.sort_by(f64::total_cmp);
     Outcome {
         shares: all
@@ -121,6 +166,7 @@ fn send(line: Line, flows: u64, has_tcp: bool) -> Outcome {
             .map(|flow| flow.delivered as f64 * packet_ms / 40e3)
             .collect(),
         median_queue_ms: queues[queues.len() / 2],
+        late_queue_ms: late[late.len() * 9 / 10],
         overflow_share: f64::from(overflows) / f64::from(sent),
     }
 }
@@ -135,7 +181,7 @@ fn a_transfer_fills_far_lines_that_lose_packets() {
                 loses,
                 ..HOME
             };
-            let share = send(line, 1, false).shares[0];
+            let share = send(line, murmur(1)).shares[0];
             assert!(share > 0.88, "{share} of {mbit} at {round_trip_ms} ms, {loses:?}");
         }
     }
@@ -152,7 +198,7 @@ fn transfers_share_the_line_and_keep_a_long_queue_empty() {
             shares,
             median_queue_ms,
             ..
-        } = send(line, flows, false);
+        } = send(line, murmur(flows));
         assert!(median_queue_ms < 70.0, "{median_queue_ms} ms with {flows}");
         assert!(shares.iter().sum::<f64>() > 0.9, "{shares:?}");
         assert!(shares.iter().all(|share| share * flows as f64 > 0.4), "{shares:?}");
@@ -167,7 +213,11 @@ fn tcp_keeps_a_third_of_the_line_and_does_not_take_all() {
             queue_ms,
             ..HOME
         };
-        let shares = send(line, 1, true).shares;
+        let senders = Senders {
+            has_reno: true,
+            ..murmur(1)
+        };
+        let shares = send(line, senders).shares;
         let fits = shares[1] > 1.0 / 3.0 && shares[0] > 0.15;
         assert!(fits, "{shares:?} at {round_trip_ms} ms with a queue of {queue_ms}");
     }
@@ -175,14 +225,14 @@ fn tcp_keeps_a_third_of_the_line_and_does_not_take_all() {
 
 #[test]
 fn a_router_without_a_queue_is_not_flooded() {
-    let outcome = send(Line { queue_ms: 5.0, ..HOME }, 1, false);
+    let outcome = send(Line { queue_ms: 5.0, ..HOME }, murmur(1));
     assert!(outcome.overflow_share < 0.08, "{}", outcome.overflow_share);
     assert!(outcome.shares[0] > 0.7, "{:?}", outcome.shares);
 }
 
 #[test]
 fn thirty_uploads_do_not_flood_the_router() {
-    let outcome = send(HOME, 30, false);
+    let outcome = send(HOME, murmur(30));
     assert!(outcome.overflow_share < 0.06, "{}", outcome.overflow_share);
     assert!(outcome.shares.iter().sum::<f64>() > 0.95, "{:?}", outcome.shares);
 }
@@ -190,6 +240,88 @@ fn thirty_uploads_do_not_flood_the_router() {
 #[test]
 fn a_longer_route_is_not_taken_for_a_queue_for_long() {
     let later_ms = Some(200);
-    let share = send(Line { later_ms, ..HOME }, 1, false).shares[0];
+    let share = send(Line { later_ms, ..HOME }, murmur(1)).shares[0];
     assert!(share > 0.8, "{share}");
+}
+
+#[test]
+fn a_transfer_and_tcp_each_keep_half_of_their_share_behind_any_queue() {
+    // The last two cases begin behind a queue that is full already.
+    for (queue_ms, begin_ms, tcp_ms) in [
+        (30.0, 0, 6000),
+        (200.0, 0, 6000),
+        (200.0, 0, 8500),
+        (500.0, 0, 6000),
+        (500.0, 0, 8500),
+        (30.0, 6000, 0),
+        (500.0, 6000, 0),
+    ] {
+        let senders = Senders {
+            begin_ms,
+            cubic_ms: Some(tcp_ms..u64::MAX),
+            ..murmur(1)
+        };
+        let shares = send(
+            Line {
+                mbit: 8.0,
+                queue_ms,
+                ..HOME
+            },
+            senders,
+        )
+        .shares;
+        assert!(
+            shares.iter().all(|share| *share > 0.25),
+            "{shares:?} with {queue_ms} ms, TCP from {tcp_ms}"
+        );
+    }
+}
+
+const DEEP: Line = Line {
+    queue_ms: 1000.0,
+    ..HOME
+};
+
+#[test]
+fn the_queue_is_short_again_soon_after_tcp_has_ended() {
+    for (flows, begin_ms, tcp_ms) in [(1, 0, 3000), (4, 0, 3000), (1, 3000, 0)] {
+        let senders = Senders {
+            begin_ms,
+            cubic_ms: Some(tcp_ms..21_000),
+            ..murmur(flows)
+        };
+        let queue = send(DEEP, senders).late_queue_ms;
+        assert!(queue < 80.0, "{queue} ms with {flows} flows from {begin_ms}");
+    }
+}
+
+#[test]
+fn other_peers_and_a_longer_route_are_no_rivals() {
+    // The clocks differ by up to 50 ms, except for one that is wrong.
+    let clock_ms = |n| if n == 1 { 2300 } else { n * 37 % 50 };
+    for (line, senders, most) in [
+        (DEEP, murmur(30), 150.0),
+        (DEEP, Senders { clock_ms, ..murmur(2) }, 80.0),
+        (DEEP, Senders { clock_ms, ..murmur(16) }, 90.0),
+        (
+            Line {
+                loses: Some(1000),
+                ..DEEP
+            },
+            Senders { clock_ms, ..murmur(8) },
+            80.0,
+        ),
+        (
+            Line {
+                later_ms: Some(200),
+                ..DEEP
+            },
+            murmur(1),
+            80.0,
+        ),
+    ] {
+        let flows = senders.flows;
+        let queue = send(line, senders).late_queue_ms;
+        assert!(queue < most, "{queue} ms with {flows} flows");
+    }
 }
