@@ -56,6 +56,9 @@ const SPARSE_VALUE_SECS: f64 = 2.0 * 64.0 * 4.0 / 11e9;
 const DENSE_VALUE_SECS: f64 = 4e-9;
 /// Bytes of a heartbeat without its three sets of members.
 const HEARTBEAT_BYTES: f64 = 162.0;
+/// Bytes per second that each link takes in each direction beside its heartbeats, also in a paused run: headers,
+/// acknowledgements, keep-alive packets and address cards. Measured with 3 and with 16 members.
+const UPKEEP_BYTES: f64 = 1000.0;
 /// Bytes that a voter receives about each other member in a round: its commit, its votes, and its part of the record.
 const MESSAGE_BYTES: f64 = 1200.0;
 
@@ -349,6 +352,7 @@ struct Exchange {
     bytes: f64,
     /// Heartbeats.
     bytes_per_sec: f64,
+    links: usize,
 }
 
 impl Exchange {
@@ -367,11 +371,13 @@ impl Exchange {
             summed,
             bytes: spread + others * MESSAGE_BYTES,
             bytes_per_sec: (members.min(MAX_VOTERS) - 1) as f64 * heartbeat,
+            links: members.min(MAX_VOTERS) - 1,
         }
     }
 
     fn daily_traffic(&self, round_secs: f64) -> u64 {
-        (2.0 * 86_400.0 * ((self.pieces + self.bytes) / round_secs + self.bytes_per_sec)) as u64
+        let idle = self.bytes_per_sec + self.links as f64 * UPKEEP_BYTES;
+        (2.0 * 86_400.0 * ((self.pieces + self.bytes) / round_secs + idle)) as u64
     }
 
     fn summing_secs(&self, line: Line) -> f64 {

@@ -327,3 +327,15 @@ fn one_computer_needs_fewer_tokens_for_the_loss_of_a_team() {
         ["3.0 to 12 days", "24 hours to 3.0 days"]
     );
 }
+
+#[test]
+fn the_daily_traffic_covers_that_of_an_idle_member() {
+    // Paused runs of real peers took these bytes in a day.
+    for (members, measured) in [(3, 304e6), (3, 414e6), (16, 3742e6)] {
+        let planned = Exchange::of(members, 0, None).daily_traffic(3600.0) as f64;
+        assert!(
+            (1.0 / 1.5..1.5).contains(&(measured / planned)),
+            "{planned} for {members}"
+        );
+    }
+}
