@@ -109,7 +109,7 @@ pub struct Forecast {
     pub days: Option<f64>,
     /// The time that one of the members' computers would take alone for as many tokens.
     pub days_alone: Option<f64>,
-    /// The run's tokens, divided by those with which one computer reaches the same loss. It is estimated from small models.
+    /// The run's tokens, divided by those with which one computer reaches the same loss. It is extrapolated.
     pub token_factor: Option<f64>,
     /// The shortest and the longest likely time in which that computer reaches the run's loss.
     pub days_alone_to_loss: Option<[f64; 2]>,
@@ -225,7 +225,7 @@ impl Forecast {
         });
         let token_factor = shape.map(|shape| if members > 1 { shape.token_factor() } else { 1.0 });
         let days_alone_to_loss = all_steps.zip(token_factor).map(|(steps, factor)| {
-            let [lowest, highest] = likely_range(factor, members);
+            let [lowest, highest] = likely_range(factor);
             [days_alone(steps, highest), days_alone(steps, lowest)]
         });
         let all_bytes = kept_of_round(members as u64, contribution_bytes, sums.map(|(_, bytes)| bytes));
@@ -437,11 +437,11 @@ pub fn length_in_words(plan: &RunPlan, expected: &Expected) -> Result<String> {
     };
     let alone = match compared.filter(|_| expected.members > 1 && forecast.meets_deadline) {
         Some((days, alone @ [_, longest])) if longest <= days => format!(
-            " {one} alone would finish sooner, and reach the same loss in {} (estimated from small models): use `murmur train`, or plan a longer run.",
+            " {one} alone would finish sooner, and reach the same loss in {} (extrapolated): use `murmur train`, or plan a longer run.",
             range_of_days(alone)
         ),
         Some((_, alone)) => format!(
-            " {one} alone would take {} to the same loss (estimated from small models).",
+            " {one} alone would take {} to the same loss (extrapolated).",
             range_of_days(alone)
         ),
         None => String::new(),

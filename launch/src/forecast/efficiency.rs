@@ -1,16 +1,25 @@
 //! Estimates a run's *token factor*: its tokens, divided by those with which one computer reaches the same loss.
 //!
-//! The constants are fitted to runs of tiny models. `launch/lab/results/crowds.md` has these runs, and others that test the fit.
+//! The constants for a new model are fitted to ten tiny runs (`launch/lab/results/crowds.md`) and to 63 published results,
+//! whose sources `launch/docs/src/plan.md` lists. None of those ran Murmur's algorithm, and none covers fine-tuning.
 
 use trainer::codec::SparseCodec;
 
-/// The likely range of the true factor's excess over 1, as multiples of the estimate's. Published runs of large models lie
-/// at its lower end (MuLoCo).
+/// The likely range of the true factor's excess over 1, as multiples of the estimate's. Give or take 0.1, it holds 51 of the
+/// published results, each estimated by a fit without its own paper.
 const LIKELY_EXCESS: [f64; 2] = [0.5, 1.5];
-/// Local steps add this share of the tokens, times the root of the members, in a run of the usual length.
-const COST_OF_LOCAL_STEPS: f64 = 0.2;
-/// Beyond so many members, small models gain hardly any speed. Their factor grows by a further root of the members.
-const CROWDED_FROM: f64 = 24.0;
+/// So many further members double the tokens of a new model with 1B parameters, in a run of the usual length.
+const DOUBLING_MEMBERS: f64 = 25.0;
+/// The cost of local steps falls with this power of the parameters.
+const SIZE_EXPONENT: f64 = 0.05;
+/// That cost grows with this power of the run's length. It is the least certain constant.
+const LENGTH_EXPONENT: f64 = 0.34;
+/// The share of further tokens that a new model needs if a step of all members has the critical batch.
+const COST_OF_BATCH: f64 = 0.34;
+/// In fine-tuning, local steps add this share of the tokens, times the root of the members, in a run of the usual length.
+const TUNING_COST_OF_LOCAL_STEPS: f64 = 0.2;
+/// Beyond so many members, the factor of fine-tuning grows by a further root of the members.
+const TUNING_CROWDED_FROM: f64 = 24.0;
 /// Compression doubles the tokens if a member sends only so many bytes for each parameter during the whole run.
 const DOUBLING_BYTES: f64 = 1.3;
 /// The share of further tokens for each unit of [`sum_noise`]. Sums have no accumulator, so further rounds do not lower it.
@@ -46,15 +55,37 @@ pub struct RunShape {
 
 impl RunShape {
     pub fn token_factor(&self) -> f64 {
-        let members = self.members as f64;
-        // The loss of a model with many tokens for each parameter falls slowly, so a small gap costs more tokens.
-        let (shortest, longest) = MEASURED_LENGTHS;
-        let length = (self.tokens as f64 / self.params as f64).clamp(shortest, longest) / TOKENS_PER_PARAMETER as f64;
-        let local_steps = COST_OF_LOCAL_STEPS * (members * length).sqrt();
-        let batch = self.step_tokens() / self.critical_batch();
+        let training = if self.is_fine_tuning {
+            self.factor_of_tuning()
+        } else {
+            self.factor_of_pretraining()
+        };
         let compression = DOUBLING_BYTES / self.useful_bytes();
         let sums = COST_OF_SUM_NOISE * self.sum_noise;
-        (1.0 + local_steps + batch) * (1.0 + compression) * (1.0 + sums) * crowding(self.members)
+        training * (1.0 + compression) * (1.0 + sums)
+    }
+
+    /// Returns the factor of a new model whose members exchange whole updates.
+    fn factor_of_pretraining(&self) -> f64 {
+        let crowd = (self.members - 1) as f64 / DOUBLING_MEMBERS;
+        let smallness = (1e9 / self.params as f64).powf(SIZE_EXPONENT);
+        let local_steps = crowd * smallness * self.length().powf(LENGTH_EXPONENT);
+        1.0 + local_steps + COST_OF_BATCH * self.batch()
+    }
+
+    /// Returns the same for a trained model. It is a cautious fit to tiny runs, and charges the batch in full.
+    fn factor_of_tuning(&self) -> f64 {
+        let members = self.members as f64;
+        let local_steps = TUNING_COST_OF_LOCAL_STEPS * (members * self.length()).sqrt();
+        let crowding = (members / TUNING_CROWDED_FROM).sqrt().max(1.0);
+        (1.0 + local_steps + self.batch()) * crowding
+    }
+
+    /// Returns the run's length as a multiple of the usual one. The loss of a model with many tokens for each parameter falls
+    /// slowly, so a small gap costs more tokens.
+    fn length(&self) -> f64 {
+        let (shortest, longest) = MEASURED_LENGTHS;
+        (self.tokens as f64 / self.params as f64).clamp(shortest, longest) / TOKENS_PER_PARAMETER as f64
     }
 
     /// Returns the bytes for each parameter that a member sends during the run, as far as the model gains from them.
@@ -68,26 +99,16 @@ impl RunShape {
         worth_of_round * rounds * self.bytes_per_param.min(USEFUL_BYTES)
     }
 
-    fn step_tokens(&self) -> f64 {
-        self.round_tokens / self.steps as f64
-    }
-
-    /// Returns the tokens in a step of all members at which a run needs twice the tokens (arXiv 2505.13738).
-    fn critical_batch(&self) -> f64 {
-        2048.0 * 0.0471 * (self.tokens as f64).powf(0.462)
+    /// Returns the tokens in a step of all members, as a multiple of the critical batch (arXiv 2505.13738).
+    fn batch(&self) -> f64 {
+        let critical = 2048.0 * 0.0471 * (self.tokens as f64).powf(0.462);
+        self.round_tokens / self.steps as f64 / critical
     }
 }
 
-fn crowding(members: usize) -> f64 {
-    (members as f64 / CROWDED_FROM).sqrt().max(1.0)
-}
-
-/// Returns the lowest and the highest likely value of an estimated token factor. The lowest is without [`crowding`],
-/// which only small models have shown.
-pub fn likely_range(token_factor: f64, members: usize) -> [f64; 2] {
-    let [least, most] = LIKELY_EXCESS;
-    let uncrowded = token_factor / crowding(members);
-    [1.0 + least * (uncrowded - 1.0), 1.0 + most * (token_factor - 1.0)]
+/// Returns the lowest and the highest likely value of an estimated token factor.
+pub fn likely_range(token_factor: f64) -> [f64; 2] {
+    LIKELY_EXCESS.map(|share| 1.0 + share * (token_factor - 1.0))
 }
 
 /// Returns the energy of the error that this codec adds to the sum of a slice, as a share of the sum's own energy. The
@@ -99,6 +120,65 @@ pub fn sum_noise(codec: &SparseCodec) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Parameters, tokens, members, tokens in a step of all members, and the token factor.
+    type Published = (f64, f64, usize, u64, f64);
+
+    /// Runs of MuLoCo (arXiv 2505.23725) against dense Muon, from the tables and figures of
+    /// <https://bentherien.github.io/muloco-1/>. A gap in loss is converted to tokens by the slope of the dense runs. Where
+    /// the authors show no batch, it is interpolated. Rows that differ only in their factor have other local steps.
+    const MULOCO: [Published; 23] = [
+        (150e6, 3e9, 16, 527_340, 1.39),
+        (416e6, 8.16e9, 16, 1_048_576, 1.43),
+        (914e6, 18.12e9, 16, 1_813_809, 1.37),
+        (1760e6, 35.23e9, 16, 2_863_778, 1.49),
+        (3070e6, 61.4e9, 16, 4_194_303, 1.51),
+        (416e6, 8.16e9, 2, 1_048_576, 1.00),
+        (416e6, 8.16e9, 4, 1_048_576, 1.05),
+        (416e6, 8.16e9, 8, 1_048_576, 1.15),
+        (416e6, 8.16e9, 8, 1_048_576, 1.10),
+        (416e6, 8.16e9, 8, 1_048_576, 1.28),
+        (416e6, 8.16e9, 8, 1_048_576, 1.51),
+        (416e6, 8.16e9, 8, 1_048_576, 1.88),
+        (3070e6, 61.4e9, 4, 1_048_576, 1.14),
+        (3070e6, 61.4e9, 4, 4_194_304, 1.19),
+        (3070e6, 61.4e9, 4, 8_388_608, 1.26),
+        (3070e6, 61.4e9, 4, 16_777_216, 1.75),
+        (3070e6, 61.4e9, 8, 2_097_152, 1.36),
+        (3070e6, 61.4e9, 8, 4_194_304, 1.39),
+        (3070e6, 61.4e9, 8, 8_388_608, 1.58),
+        (3070e6, 61.4e9, 8, 16_777_216, 2.04),
+        (3070e6, 61.4e9, 16, 2_097_152, 1.67),
+        (3070e6, 61.4e9, 16, 8_388_608, 1.63),
+        (3070e6, 61.4e9, 16, 16_777_216, 2.43),
+    ];
+    /// A run of arXiv 2610.19064, from a third party's notes. Its dense baseline has the same batch.
+    const SIXTY_FOUR: Published = (178e6, 3.55e9, 64, 524_288, 3.84);
+
+    fn shape_of((params, tokens, members, step_tokens, _): Published) -> RunShape {
+        RunShape {
+            members,
+            params: params as usize,
+            tokens: tokens as u64,
+            is_fine_tuning: false,
+            round_tokens: step_tokens as f64,
+            steps: 1,
+            bytes_per_param: 4.0,
+            sum_noise: 0.0,
+        }
+    }
+
+    #[test]
+    fn the_median_estimate_is_within_15_percent_of_the_published_runs_with_muon() {
+        let ratio = |run: Published| shape_of(run).factor_of_pretraining() / run.4;
+        let mut ratios = Vec::from(MULOCO.map(ratio));
+        ratios.push(ratio(SIXTY_FOUR) / (1.0 + COST_OF_BATCH * shape_of(SIXTY_FOUR).batch()));
+        ratios.sort_by(f64::total_cmp);
+        let median = ratios[11].midpoint(ratios[12]);
+        println!("median {median:.3} of {ratios:.2?}");
+        assert!((median - 1.0).abs() < 0.15, "{ratios:.2?}");
+        assert!(ratios.iter().all(|ratio| (0.6..1.5).contains(ratio)), "{ratios:.2?}");
+    }
 
     #[test]
     fn the_estimate_is_within_30_percent_of_the_measured_factors() {

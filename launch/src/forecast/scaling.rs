@@ -44,7 +44,7 @@ impl Scaling {
     pub fn lines(&self) -> Vec<String> {
         let members = self.saturating_members.map(|members| {
             format!(
-                "With rounds that suit them, this run has work for about {}. Twice as many would save less than a fifth of the time to the same loss. This is estimated from small models; a large one may have work for more.",
+                "With rounds that suit them, this run has work for about {}. Twice as many would save less than a fifth of the time to the same loss. This is extrapolated.",
                 count(members as u64, "member")
             )
         });
