@@ -47,6 +47,7 @@ use crate::peer::resources::capacity::{disk_with, kept_of_round, writes_with};
 use crate::peer::settings::Settings;
 use crate::run_file::{RunPlan, codec_of, replay_rounds};
 
+pub const DAY: f64 = 86_400.0;
 /// Seconds that one core needs to encode a parameter (`launch/lab/results/trainer-speed.md`).
 const ENCODE_SECS: f64 = 4.0 / 1.1e9;
 /// Seconds that one core needs to check, judge and add a value of a sparse contribution. These are four passes; two

@@ -1,6 +1,7 @@
 //! Writes the run file of `murmur init`: the settings that follow from a model, a text and the expected members.
 //! `launch/lab/results/recipes.md` says which of the rules were measured, and at which sizes.
 
+mod days;
 mod obstacles;
 mod size;
 mod speed;
@@ -20,14 +21,14 @@ use crate::capturing;
 use crate::device::threads;
 use crate::forecast::card::{Card, Cards};
 use crate::forecast::rounds::{Rounds, SHORT_RUN, Sizing, TOKENS_PER_PARAMETER};
-use crate::forecast::text::{MOST_EPOCHS, SURVEYED};
-use crate::forecast::{Machine, needed_verdict_rounds, time};
+use crate::forecast::text::SURVEYED;
+use crate::forecast::{DAY, Forecast, Machine, needed_verdict_rounds, time};
 use crate::run_file::{
     AMPLE_VESTING, LARGE_MODEL, LONG_VERDICT_ROUNDS, REPLAY_ROUNDS, RunPlan, Variants, choose, memory_of, two_digits,
 };
 
 /// Without `--card`, a founder who has no GPU gets a run for CPUs if that ends within this many seconds.
-const WEEK: f64 = 7.0 * 86_400.0;
+const WEEK: f64 = 7.0 * DAY;
 /// Later verdicts take more disk, and use up the time before points become final.
 const MOST_VERDICT_ROUNDS: u64 = 32;
 /// The wanted time until points become final, and between two snapshots.
@@ -79,13 +80,21 @@ impl Recipe {
             wish.expected.cards = Some(card.into());
             Self::choose(&wish, subject)
         };
-        let suits_cpus = |recipe: &Self| recipe.rounds.run_secs() < WEEK && recipe.memory_on_cpu() <= HOME_MEMORY;
+        let suits_cpus = |recipe: &Self| recipe.secs() < WEEK && recipe.memory_on_cpu() <= HOME_MEMORY;
         match wish.expected.cards {
             Some(_) => Self::choose(wish, subject),
             None => on(Card::CPU)
                 .ok()
                 .filter(|recipe| !wish.has_gpu && suits_cpus(recipe))
                 .map_or_else(|| on(Card::USUAL), Ok),
+        }
+    }
+
+    /// Returns about the time that the run takes.
+    fn secs(&self) -> f64 {
+        match self.wish.length {
+            Length::Days(days) if !self.uses_up_text() => days * DAY,
+            _ => self.rounds.run_secs(),
         }
     }
 
@@ -124,7 +133,7 @@ impl Recipe {
     }
 
     fn choose(wish: &Wish, subject: &Subject) -> Result<Self> {
-        let most = subject.text.tokens.map(|text| text.saturating_mul(MOST_EPOCHS));
+        let most = subject.most_tokens();
         let usual = TOKENS_PER_PARAMETER * subject.plan.param_count() as u64;
         let tokens = match (wish.length, subject.plan.fine_tuning, subject.text.tokens) {
             (Length::Tokens(tokens), ..) => tokens,
@@ -137,15 +146,11 @@ impl Recipe {
             }
             _ => usual.min(most.unwrap_or(usual)),
         };
-        let mut recipe = Self::with_tokens(wish, subject, tokens)?;
-        if let Length::Days(days) = wish.length {
-            // The speed depends on the tokens, since they limit the length of a round.
-            for _ in 0..8 {
-                let tokens = two_digits(recipe.tokens() as f64 * days * 86_400.0 / recipe.rounds.run_secs()) as u64;
-                recipe = Self::with_tokens(wish, subject, tokens.max(1000).min(most.unwrap_or(1 << 50)))?;
-            }
+        let recipe = Self::with_tokens(wish, subject, tokens)?;
+        match wish.length {
+            Length::Days(days) => recipe.filling(days),
+            _ => Ok(recipe),
         }
-        Ok(recipe)
     }
 
     fn with_tokens(wish: &Wish, subject: &Subject, tokens: u64) -> Result<Self> {
@@ -342,7 +347,7 @@ impl Recipe {
     }
 
     /// Returns what the founder should know before the run.
-    pub fn warnings(&self) -> Vec<String> {
+    pub fn warnings(&self, forecast: &Forecast) -> Vec<String> {
         let params = self.plan.architecture().param_count() as u64;
         let is_short = self.plan.fine_tuning.is_none() && self.tokens() < TOKENS_PER_PARAMETER * params / 4;
         let short = is_short.then(|| {
@@ -359,6 +364,9 @@ impl Recipe {
         let sliced = self.rounds.way.sum_k.filter(|_| !self.wish.is_open).map(|_| {
             "This many members get the model sooner if they sum by slice, but that lets a lying member steer a part of the model. Invite only people that you trust, or plan for fewer members or faster lines.".to_owned()
         });
-        [unread, short, sliced].into_iter().flatten().collect()
+        [unread, self.warning_of_days(forecast), short, sliced]
+            .into_iter()
+            .flatten()
+            .collect()
     }
 }

@@ -98,7 +98,7 @@ pub fn run(args: &InitArgs) -> Result<()> {
     let expected = Expected::of(&plan)?;
     let (machine, length) = (expected.machine(&plan), length_in_words(&plan, &expected)?);
     let forecast = Forecast::of(&plan, expected.members, &machine)?;
-    let mut warnings = recipe.warnings();
+    let mut warnings = recipe.warnings(&forecast);
     warnings.extend(Adviser::new(&variants, &plan, &machine, &forecast)?.warnings());
     warnings.extend(
         plan.batch_advice()

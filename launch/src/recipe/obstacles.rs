@@ -9,15 +9,15 @@ use super::subject::Subject;
 use super::{Length, Recipe, Wish};
 use crate::forecast::card::{Card, CardMemory};
 use crate::forecast::text::{MOST_EPOCHS, SURVEYED};
-use crate::forecast::{Expected, Forecast, Line, ends, time};
+use crate::forecast::{DAY, Expected, Line, ends, time};
 use crate::run_file::two_digits;
 
-const DAY: f64 = 86_400.0;
 const GIGABYTE: u64 = 1_000_000_000;
-/// The most seconds for sending the model to a newcomer, for a round, and for a run.
+/// The most seconds for sending the model to a newcomer, and for a round.
 const LONGEST_JOIN: f64 = DAY / 2.0;
 const LONGEST_ROUND: f64 = DAY;
-const LONGEST_RUN: f64 = 750.0 * DAY;
+/// The limit for a run is compared with a cautious time, so it leaves room above the largest `--days`.
+const LONGEST_RUN: f64 = 800.0 * DAY;
 /// In a run of more than a day, members must train for this share of the time.
 const LEAST_SHARE: f64 = 0.25;
 
@@ -122,12 +122,7 @@ impl Recipe {
             change(&mut changed);
             (option, changed)
         };
-        let most = self
-            .subject
-            .text
-            .tokens
-            .map_or(u64::MAX, |text| text.saturating_mul(MOST_EPOCHS))
-            .min(self.tokens());
+        let most = self.subject.most_tokens().unwrap_or(u64::MAX).min(self.tokens());
         let halved = (1..7).map(|times| two_digits((most >> times) as f64) as u64);
         let tokens = [most].into_iter().chain(halved).map(|tokens| {
             with(format!("--tokens {tokens}"), &|wish| {
@@ -194,9 +189,7 @@ impl Recipe {
             let recipe = Self::choose(&wish, &subject)
                 .ok()
                 .filter(|recipe| recipe.obstacle().is_none())?;
-            let (plan, expected) = (recipe.read_back().ok()?.1, wish.expected);
-            let forecast = Forecast::of(&plan, expected.members, &expected.machine(&plan)).ok()?;
-            Some(format!("{option} ({})", time(forecast.days? * DAY)))
+            Some(format!("{option} ({})", time(recipe.forecast().ok()?.days? * DAY)))
         })
     }
 }

@@ -16,7 +16,7 @@ use super::text::{SHORTEST_CONTEXT, TextFacts};
 use super::wish::{Length, Wish};
 use crate::capturing::{self, Shape};
 use crate::forecast::rounds::{TUNING_ROUNDS, fewest_rounds};
-use crate::forecast::text::manifest_in;
+use crate::forecast::text::{MOST_EPOCHS, manifest_in};
 use crate::hub;
 use crate::run_file::{Choices, LARGE_MODEL, RunPlan, vocabulary};
 
@@ -135,6 +135,11 @@ impl Subject {
                 .add("text", &named, format!("{about} {}.", count(tokens, "token")));
         }
         Ok(misses_many)
+    }
+
+    /// Returns the tokens of the longest run that the text allows, if its size is known.
+    pub fn most_tokens(&self) -> Option<u64> {
+        self.text.tokens.map(|text| text.saturating_mul(MOST_EPOCHS))
     }
 
     /// Returns the context and its reason.

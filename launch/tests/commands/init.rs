@@ -71,11 +71,44 @@ fn large_runs_get_rounds_and_updates_that_plan_cannot_better() {
             );
         }
     }
-    init(home, "--model 1b --text huge --days 10 --card h100");
-    let days = report(home, "plan init.toml --members 4 --card h100")["forecasts"][0]["days"]
-        .as_f64()
-        .unwrap();
-    assert!((9.0..11.0).contains(&days), "{days}");
+}
+
+fn planned_days(home: &Path) -> f64 {
+    report(home, "plan init.toml")["forecasts"][0]["days"].as_f64().unwrap()
+}
+
+/// Returns what a successful `init` tells the founder.
+fn told(home: &Path, options: &str) -> String {
+    let output = murmur(home, &Vec::from_iter(format!("init {options}").split(' ')));
+    assert!(output.status.success(), "{}", stderr(&output));
+    stderr(&output)
+}
+
+#[test]
+fn a_run_takes_the_given_days_or_init_says_why_not() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    huge_text(home);
+    for (days, options) in [
+        (10.0, "--model 1b --card h100"),
+        (14.0, "--model 360m --members 2 --card 4090,3060"),
+        (700.0, "--model 360m --members 1 --card 4090"),
+        (0.1, "--model 135m --members 20 --card 4090,4060 --open"),
+    ] {
+        init(home, &format!("--text huge --days {days} {options}"));
+        let share = planned_days(home) / days;
+        assert!((0.95..=1.0).contains(&share), "{options}: {share}");
+    }
+    for (options, words) in [
+        ("--model demo --text text.txt --days 30 --card cpu", "Add text"),
+        (
+            "--model 1b --text huge --days 0.001 --card cpu --cores 1",
+            "longer than --days 0.001",
+        ),
+    ] {
+        let said = told(home, options);
+        assert!(said.contains(words), "{said}");
+    }
 }
 
 #[test]
@@ -507,12 +540,10 @@ fn init_avoids_the_warnings_that_it_can_and_gives_those_of_new() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     huge_text(home);
-    let said = |options: &str| {
-        let output = murmur(home, &Vec::from_iter(format!("init {options}").split(' ')));
-        assert!(output.status.success(), "{}", stderr(&output));
-        stderr(&output)
-    };
-    let short = said("--model demo --text text.txt --tokens 450k --members 2 --card cpu");
+    let short = told(
+        home,
+        "--model demo --text text.txt --tokens 450k --members 2 --card cpu",
+    );
     assert!(
         !short.contains("With fewer than") && !short.contains("Muon takes"),
         "{short}"
