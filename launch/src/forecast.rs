@@ -11,6 +11,7 @@
 //! receives and sends all sums once.
 
 pub mod advice;
+pub mod alone;
 pub mod card;
 mod efficiency;
 pub mod ends;
@@ -19,6 +20,7 @@ mod line;
 pub mod needs;
 pub mod rounds;
 pub mod scaling;
+pub mod sizes;
 mod steps;
 #[cfg(test)]
 mod tests;
@@ -37,6 +39,7 @@ use serde::Serialize;
 use trainer::codec::reference::heavy_tailed;
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, Slices};
 
+use self::alone::Alone;
 use self::efficiency::{RunShape, likely_range, sum_noise};
 pub use self::expected::{Expected, Machine};
 pub use self::line::Line;
@@ -112,8 +115,14 @@ pub struct Forecast {
     pub days_alone: Option<f64>,
     /// The run's tokens, divided by those with which one computer reaches the same loss. It is extrapolated.
     pub token_factor: Option<f64>,
-    /// The shortest and the longest likely time in which that computer reaches the run's loss.
+    /// The shortest and the longest likely time in which that computer reaches the run's loss with the run's model.
     pub days_alone_to_loss: Option<[f64; 2]>,
+    /// The lowest and the highest likely token factor.
+    pub token_factor_range: Option<[f64; 2]>,
+    /// The comparison with that computer, if it may choose the model that reaches the run's loss soonest.
+    pub best_alone: Option<Alone>,
+    /// The same comparison with one RTX 4090, if the members pretrain a large model on slower GPUs.
+    pub rtx4090_alone: Option<Alone>,
     /// The bytes of updates and messages that a member sends and receives in a day. Audits and text come on top.
     pub daily_traffic: u64,
     /// The time that each further entry test adds; `None` unless the run is open.
@@ -225,14 +234,14 @@ impl Forecast {
             sum_noise,
         });
         let token_factor = shape.map(|shape| if members > 1 { shape.token_factor() } else { 1.0 });
-        let days_alone_to_loss = all_steps.zip(token_factor).map(|(steps, factor)| {
-            let [lowest, highest] = likely_range(factor);
-            [days_alone(steps, highest), days_alone(steps, lowest)]
-        });
+        let token_factor_range = token_factor.map(likely_range);
+        let days_alone_to_loss = all_steps
+            .zip(token_factor_range)
+            .map(|(steps, [lowest, highest])| [days_alone(steps, highest), days_alone(steps, lowest)]);
         let all_bytes = kept_of_round(members as u64, contribution_bytes, sums.map(|(_, bytes)| bytes));
         let daily = |bytes: u64| (bytes as f64 * 86_400.0 / round_secs) as u64;
         let [daily_writes, spared_daily_writes] = writes_with(&config, all_bytes, round_secs)?.map(daily);
-        Ok(Self {
+        let mut forecast = Self {
             members,
             steps,
             steps_limited_by: cards.fastest().limited_by,
@@ -261,6 +270,9 @@ impl Forecast {
             days_alone: all_steps.map(|steps| days_alone(steps, 1.0)),
             token_factor,
             days_alone_to_loss,
+            token_factor_range,
+            best_alone: None,
+            rtx4090_alone: None,
             daily_traffic: exchange.daily_traffic(round_secs),
             entry_test_secs,
             join_bytes,
@@ -269,6 +281,20 @@ impl Forecast {
             disk_bytes: disk_with(&Originals::draft_of(plan)?, 0, all_bytes)?,
             daily_writes,
             spared_daily_writes,
+        };
+        forecast.best_alone = Alone::with(machine.card, plan, machine, &forecast);
+        forecast.rtx4090_alone = Alone::with_rtx4090(plan, machine, &forecast);
+        Ok(forecast)
+    }
+
+    /// Says how the run compares with one RTX 4090, if the members have slower GPUs.
+    pub fn against_rtx4090(&self) -> Option<String> {
+        self.rtx4090_alone.as_ref().map(|alone| {
+            format!(
+                "For {}: {}",
+                count(self.members as u64, "member"),
+                alone.in_words("one RTX 4090")
+            )
         })
     }
 }
@@ -430,21 +456,18 @@ pub fn length_in_words(plan: &RunPlan, expected: &Expected) -> Result<String> {
         _ => machine.in_words(),
     };
     let (members, line) = (count(expected.members as u64, "member"), machine.line);
-    let compared = forecast.days.zip(forecast.days_alone_to_loss);
     let one = if machine.others.is_empty() {
         "One such computer"
     } else {
         "The fastest computer"
     };
-    let alone = match compared.filter(|_| expected.members > 1 && forecast.meets_deadline) {
-        Some((days, alone @ [_, longest])) if longest <= days => format!(
-            " {one} alone would finish sooner, and reach the same loss in {} (extrapolated): use `murmur train`, or plan a longer run.",
-            range_of_days(alone)
+    let alone = match forecast.best_alone.filter(|_| expected.members > 1) {
+        Some(alone) if alone.wins() => format!(
+            " {one} alone would finish sooner, and reach the same loss in {} (extrapolated): use `murmur train`, or {}.",
+            alone.time_in_words(),
+            alone.preset.map_or("plan a longer run", |_| "choose another model")
         ),
-        Some((_, alone)) => format!(
-            " {one} alone would take {} to the same loss (extrapolated).",
-            range_of_days(alone)
-        ),
+        Some(alone) => format!(" {}", alone.in_words(one)),
         None => String::new(),
     };
     let fetching = match ends::download(plan, line) {

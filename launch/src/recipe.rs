@@ -13,13 +13,13 @@ use anyhow::Result;
 use observer::output::{count, thousands, usage};
 use trainer::config::{OptimizerKind, Precision, ScheduleShape};
 
-use self::subject::{HOME_MEMORY, Subject, TUNING_EPOCHS};
+use self::subject::{Subject, TUNING_EPOCHS};
 use self::text::PREPARED;
 pub use self::text::TextFacts;
 pub use self::wish::{Length, Wish};
 use crate::capturing;
 use crate::device::threads;
-use crate::forecast::card::{Card, Cards};
+use crate::forecast::card::{Card, Cards, HOME_MEMORY};
 use crate::forecast::rounds::{Rounds, SHORT_RUN, Sizing, TOKENS_PER_PARAMETER};
 use crate::forecast::text::SURVEYED;
 use crate::forecast::{DAY, Forecast, Machine, needed_verdict_rounds, time};

@@ -228,6 +228,13 @@ class Batch(TypedDict):
     sets: NotRequired[list[str]]
 
 
+class Alone(TypedDict):
+    preset: str | None
+    days: list[float]
+    speedup: float
+    speedup_range: list[float]
+
+
 class Forecast(TypedDict):
     members: int
     steps: int
@@ -257,6 +264,9 @@ class Forecast(TypedDict):
     days_alone: float | None
     token_factor: float | None
     days_alone_to_loss: list[float] | None
+    token_factor_range: list[float] | None
+    best_alone: Alone | None
+    rtx4090_alone: Alone | None
     daily_traffic: int
     entry_test_secs: float | None
     join_bytes: int
@@ -280,6 +290,7 @@ class PlanReport(TypedDict):
     smallest_card: str | None
     useful_members: int | None
     saturating_members: int | None
+    speedup_beyond_saturation: float | None
     traffic_limit: dict[str, float | None] | None
     assumed: str | None
     forecasts: list[Forecast]

@@ -119,7 +119,8 @@ pub fn run(args: &InitArgs) -> Result<()> {
         100.0 * forecast.training_share
     ));
     if expected.members > 1 {
-        for line in Scaling::of(&plan, &machine, expected.members)?.lines() {
+        let scaling = Scaling::of(&plan, &machine, expected.members)?;
+        for line in forecast.against_rtx4090().into_iter().chain(scaling.lines()) {
             stderr.line(&line);
         }
     }

@@ -11,6 +11,7 @@ use observer::output::{Bytes, Progress, count, print_json, thousands, usage};
 use serde::Serialize;
 
 use crate::forecast::advice::{Advice, Adviser};
+use crate::forecast::alone::{Alone, times};
 use crate::forecast::card::{Card, CardMemory, Cards};
 use crate::forecast::expected::{daily_bytes, ping, speed, within};
 use crate::forecast::needs::{MainMemory, relay_advice};
@@ -244,6 +245,8 @@ impl Report {
         lines.push("\nThe run file leaves these settings to Murmur:".to_owned());
         lines.push(self.settings.to_string().replace("\n\n", "\n"));
         lines.extend(table(&self.forecasts));
+        let against_rtx4090 = self.forecasts.last().and_then(Forecast::against_rtx4090);
+        lines.extend(against_rtx4090.map(|line| format!("\n{line}")));
         lines.extend(self.scaling.lines().iter().map(|line| format!("\n{line}")));
         lines.extend(self.warnings.iter().map(|warning| format!("\nWarning: {warning}")));
         if let Some(base) = self.forecasts.last().filter(|_| !self.advice.is_empty()) {
@@ -258,7 +261,7 @@ impl Report {
 }
 
 /// Returns the figures of a forecast with their names. The flag marks those that show the effect of advice.
-fn rows(of: &Forecast) -> [(&'static str, String, bool); 36] {
+fn rows(of: &Forecast) -> [(&'static str, String, bool); 42] {
     let limit = match of.steps_limited_by {
         Limit::TrainSecs => "train_secs",
         Limit::MaxInnerSteps => "max_inner_steps",
@@ -267,6 +270,8 @@ fn rows(of: &Forecast) -> [(&'static str, String, bool); 36] {
     };
     let or_none = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
     let to_loss = |end: usize| or_none(of.days_alone_to_loss.map(|days| time(days[end] * 86_400.0)));
+    let alone = |cell: fn(&Alone) -> String| or_none(of.best_alone.as_ref().map(cell));
+    let range = |range: [f64; 2]| range.map(times).join(" to ");
     let end = of.days.map(|days| match of.meets_deadline {
         true => time(days * 86_400.0),
         false => "never".to_owned(),
@@ -328,6 +333,24 @@ fn rows(of: &Forecast) -> [(&'static str, String, bool); 36] {
             "token factor",
             or_none(of.token_factor.map(|factor| format!("{factor:.1}"))),
             true,
+        ),
+        ("  likely", or_none(of.token_factor_range.map(range)), false),
+        (
+            "best model for one",
+            alone(|alone| alone.preset.unwrap_or("this one").to_owned()),
+            false,
+        ),
+        (
+            "  to this loss, from",
+            alone(|alone| time(alone.days[0] * 86_400.0)),
+            false,
+        ),
+        ("  up to", alone(|alone| time(alone.days[1] * 86_400.0)), false),
+        ("speedup over that", alone(|alone| times(alone.speedup)), false),
+        (
+            "  likely",
+            or_none(of.best_alone.as_ref().map(|alone| range(alone.speedup_range))),
+            false,
         ),
         ("an entry test adds", or_none(of.entry_test_secs.map(time)), false),
         ("a later join fetches", Bytes(of.join_bytes).to_string(), true),

@@ -14,8 +14,10 @@ use trainer::placement::Placement;
 
 use crate::captured::on_gpu;
 use crate::device::GPU_RESERVE;
-use crate::run_file::{RunPlan, Workload};
+use crate::run_file::{RunPlan, Workload, memory_of};
 
+/// The main memory that training may take on a home computer.
+pub const HOME_MEMORY: u64 = 6 << 30;
 /// The share of the peak that matrix products reach.
 const PEAK_SHARE: f64 = 0.73;
 /// Numbers that a step moves through memory for each operation, times the model's width.
@@ -49,7 +51,7 @@ const CARDS: [Card; 10] = [
     card("rtx4060", 8, [15.0, 15.0, 30.0], 0.27),
     card("rtx4070", 12, [29.0, 29.0, 58.0], 0.5),
     card("rtx4080", 16, [49.0, 49.0, 97.0], 0.72),
-    card("rtx4090", 24, [83.0, 83.0, 165.0], 1.01),
+    Card::RTX4090,
     card("rtx5090", 32, [105.0, 105.0, 210.0], 1.79),
     card("a100", 40, [19.5, 156.0, 312.0], 1.56),
     card("h100", 80, [67.0, 495.0, 989.0], 3.35),
@@ -84,6 +86,8 @@ impl Card {
     pub const CPU: Self = card("cpu", 0, [0.14; 3], 0.1);
     /// The GPU that Murmur assumes if the user names none.
     pub const USUAL: Self = card("rtx3090", 24, [36.0, 36.0, 71.0], 0.94);
+    /// The GPU with which a crowd of slower ones is compared.
+    pub const RTX4090: Self = card("rtx4090", 24, [83.0, 83.0, 165.0], 1.01);
 
     pub fn is_cpu(self) -> bool {
         self == Self::CPU
@@ -92,6 +96,15 @@ impl Card {
     /// Returns whether this many bytes fit. A CPU has no limit of its own.
     pub fn holds(self, bytes: u64) -> bool {
         self.is_cpu() || bytes <= self.gib << 30
+    }
+
+    /// Returns whether the card trains a model without offload, whose time [`Self::pace`] leaves out. A CPU must make do with
+    /// a home computer's memory.
+    pub fn trains_whole(self, work: &Workload) -> bool {
+        match self.is_cpu() {
+            true => memory_of(&work.model, &work.training) <= HOME_MEMORY,
+            false => self.holds(CardMemory::of_work(work).whole_bytes),
+        }
     }
 
     /// Returns the GPU with the least memory that holds this many bytes.

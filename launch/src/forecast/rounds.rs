@@ -294,20 +294,25 @@ impl<'a> Sizing<'a> {
     /// # Errors
     /// See [`Self::soonest`].
     pub fn saturating_members(&self) -> Result<usize> {
-        let time_with = |members| {
-            let sizing = Self { members, ..*self };
-            sizing.soonest(sizing.usual_work()).map(|rounds| rounds.time_to_loss())
-        };
         let mut members = 1;
-        let mut secs = time_with(members)?;
+        let mut secs = self.time_to_loss_with(members)?;
         while 2 * members <= MAX_MEMBERS
-            && let Ok(doubled) = time_with(2 * members)
+            && let Ok(doubled) = self.time_to_loss_with(2 * members)
             && doubled * LEAST_GAIN_OF_MEMBERS <= secs
         {
             members *= 2;
             secs = doubled;
         }
         Ok(members)
+    }
+
+    /// Returns the [`Rounds::time_to_loss`] of so many members, with the rounds that suit them.
+    ///
+    /// # Errors
+    /// See [`Self::soonest`].
+    pub fn time_to_loss_with(&self, members: usize) -> Result<f64> {
+        let sizing = Self { members, ..*self };
+        Ok(sizing.soonest(sizing.usual_work())?.time_to_loss())
     }
 
     fn candidates(&self, least: Work) -> Result<Vec<Rounds>> {

@@ -14,6 +14,8 @@ pub struct Scaling {
     useful_members: Option<usize>,
     /// Twice as many members would shorten the time to a loss by less than a fifth.
     saturating_members: Option<usize>,
+    /// The time to a loss with `saturating_members`, divided by that with the planned members, if those are more.
+    speedup_beyond_saturation: Option<f64>,
     traffic_limit: Option<LimitCost>,
 }
 
@@ -34,17 +36,29 @@ impl Scaling {
             return Ok(Self::default());
         };
         let sizing = Sizing::new(plan, machine, members, tokens);
+        let saturating_members = sizing.saturating_members().ok();
+        let time_with = |members| sizing.time_to_loss_with(members).ok();
+        let fewer = saturating_members.filter(|saturating| *saturating < members);
         Ok(Self {
             useful_members: Some(sizing.useful_members()?),
-            saturating_members: sizing.saturating_members().ok(),
+            saturating_members,
+            speedup_beyond_saturation: fewer.and_then(|fewer| Some(time_with(fewer)? / time_with(members)?)),
             traffic_limit: LimitCost::of(sizing),
         })
     }
 
     pub fn lines(&self) -> Vec<String> {
+        let further = match self.speedup_beyond_saturation {
+            None => "Twice as many would save less than a fifth of the time to the same loss".to_owned(),
+            Some(..1.01) => "The further members that are planned bring the same loss no sooner".to_owned(),
+            Some(speedup) => format!(
+                "The further members that are planned save only about {:.0}% of the time to the same loss",
+                100.0 * (1.0 - 1.0 / speedup)
+            ),
+        };
         let members = self.saturating_members.map(|members| {
             format!(
-                "With rounds that suit them, this run has work for about {}. Twice as many would save less than a fifth of the time to the same loss. This is extrapolated.",
+                "With rounds that suit them, this run has work for about {}. {further} (extrapolated).",
                 count(members as u64, "member")
             )
         });

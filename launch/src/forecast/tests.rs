@@ -339,3 +339,35 @@ fn the_daily_traffic_covers_that_of_an_idle_member() {
         );
     }
 }
+
+#[test]
+fn one_computer_takes_the_best_preset_that_it_holds() {
+    let forecast = |model: &str, card: &str| {
+        let sets = [
+            &format!("model={model}"),
+            "training.precision=bf16",
+            "training.schedule.total_tokens=2e11",
+        ];
+        let (_, plan) = load(&format!("plan.card = '{card}'\n{LARGE}"), &sets);
+        Forecast::of(&plan, 8, &Expected::of(&plan).unwrap().machine(&plan)).unwrap()
+    };
+    let too_small = forecast("135m", "4090");
+    let best = too_small.best_alone.unwrap();
+    assert!(
+        best.preset.is_some() && best.days[1] < too_small.days_alone_to_loss.unwrap()[0],
+        "{best:?}"
+    );
+    assert!((best.speedup_range[0]..best.speedup_range[1]).contains(&best.speedup));
+    assert!(too_small.rtx4090_alone.is_none());
+
+    let small_cards = forecast("qwen3-0.6b", "4060");
+    let (own, large) = (small_cards.best_alone.unwrap(), small_cards.rtx4090_alone.unwrap());
+    assert_eq!((own.preset, large.preset), (None, Some("1b")));
+    assert!((own.days[0] / small_cards.days_alone_to_loss.unwrap()[0] - 1.0).abs() < 1e-9);
+    assert!(large.speedup < own.speedup / 4.0, "{large:?}, {own:?}");
+    assert_eq!(
+        forecast("16m", "4090").best_alone.unwrap().preset,
+        None,
+        "the law ranks no small model"
+    );
+}

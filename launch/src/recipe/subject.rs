@@ -9,21 +9,21 @@ use observer::output::{count, usage};
 use toml::Table;
 use trainer::checkpoint::is_captured;
 use trainer::checkpoint::sample::WeightSample;
-use trainer::config::{Family, LoraConfig, ModelConfig};
+use trainer::config::{LoraConfig, ModelConfig};
 
 use super::size::must_fit_somewhere;
 use super::text::{SHORTEST_CONTEXT, TextFacts};
 use super::wish::{Length, Wish};
 use crate::capturing::{self, Shape};
+use crate::forecast::card::HOME_MEMORY;
 use crate::forecast::rounds::{TUNING_ROUNDS, fewest_rounds};
+use crate::forecast::sizes::with_qk_norm;
 use crate::forecast::text::{MOST_EPOCHS, manifest_in};
 use crate::hub;
 use crate::run_file::{Choices, LARGE_MODEL, RunPlan, vocabulary};
 
 /// Fine-tuning reads its text this many times.
 pub const TUNING_EPOCHS: u64 = 2;
-/// The main memory that training may take on a home computer.
-pub const HOME_MEMORY: u64 = 6 << 30;
 /// The context of a large model on GPUs, and that of other runs.
 const CONTEXTS: [usize; 2] = [2048, 256];
 /// Conversations get at most this context.
@@ -322,15 +322,7 @@ fn choose_model(wish: &Wish, prepared: Option<&Manifest>, file: &mut Choices) ->
 /// Returns the table `[model]` with a preset's sizes, QK-norm and a padded vocabulary. It leaves out the preset's
 /// context and wavelengths, which suit only the published model.
 fn shape(preset: &ModelConfig, tokens: usize) -> Result<Table> {
-    let mut table = Table::try_from(ModelConfig {
-        family: if preset.family.has_rope() {
-            Family::Qwen3
-        } else {
-            preset.family
-        },
-        vocab_size: tokens.next_multiple_of(PADDING),
-        ..preset.clone()
-    })?;
+    let mut table = Table::try_from(with_qk_norm(preset, tokens.next_multiple_of(PADDING)))?;
     table.retain(|key, _| !["max_seq_len", "rope_theta", "rope_scaling", "norm_eps"].contains(&key));
     Ok(table)
 }
