@@ -106,7 +106,7 @@ pub enum AnyCommand {
     )]
     Plan(plan::PlanArgs),
     #[command(
-        after_help = "Example:\n  murmur init --model hf://HuggingFaceTB/SmolLM2-135M-Instruct --text chats.jsonl --lora > run.toml\n  murmur init --model 1b --text ./corpus --tokens 350B --members 128 --line 100/20 --card rtx4090 > run.toml"
+        after_help = "Example:\n  murmur init --model hf://HuggingFaceTB/SmolLM2-135M-Instruct --text chats.jsonl --lora > run.toml\n  murmur init --model 1b --text ./corpus --tokens 350B --members 128 --line 100/20 --card rtx4090 > run.toml\n  murmur init --text ./corpus --days 14 --members 16 --card 4090,3090 > run.toml"
     )]
     Init(init::InitArgs),
     #[command(after_help = "Example:\n  murmur rest 2h\n  murmur rest 0")]

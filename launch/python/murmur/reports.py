@@ -296,4 +296,5 @@ class PlanReport(TypedDict):
     forecasts: list[Forecast]
     warnings: list[str]
     advice: list[dict[str, Any]]
+    better_models: list[dict[str, Any]]
     settings: list[dict[str, Any]]

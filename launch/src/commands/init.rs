@@ -19,15 +19,15 @@ use crate::forecast::text::cost_in_words;
 use crate::forecast::{Expected, Forecast, length_in_words};
 use crate::model_source::must_read_alike;
 use crate::peer::resources::capacity;
-use crate::recipe::{Length, Recipe, TextFacts, Wish};
+use crate::recipe::{BetterModel, Length, Recipe, SMALLEST_PRESET, TextFacts, Wish};
 use crate::run_file::RunPlan;
 use crate::vocabulary::Vocabulary;
 
 #[derive(Debug, Args)]
 pub struct InitArgs {
-    /// A preset for a new model, such as 16m, 135m or 1b. Or a model to go on from: hf://ORG/NAME, a folder or a GGUF file.
+    /// A preset for a new model, such as 16m, 135m or 1b. Or a model to go on from: hf://ORG/NAME, a folder or a GGUF file [default: with --days, the preset that should learn most].
     #[arg(long, value_name = "MODEL")]
-    model: PathBuf,
+    model: Option<PathBuf>,
     /// Files, folders or URLs with the text, such as hf://datasets/ORG/NAME; demo for Shakespeare's plays.
     #[arg(long, value_name = "TEXT", required = true, num_args = 1..)]
     text: Vec<PathBuf>,
@@ -64,7 +64,7 @@ impl InitArgs {
         let name = |path: &PathBuf| path.to_string_lossy().into_owned();
         let length = match (self.tokens, self.days) {
             (Some(tokens), _) => Length::Tokens(tokens),
-            (_, Some(days)) if (0.001..=700.0).contains(&days) => Length::Days(days),
+            (_, Some(days)) if Length::DAYS.contains(&days) => Length::Days(days),
             (_, Some(days)) => return Err(usage(format!("--days {days}: expected 0.001 to 700"))),
             (None, None) => Length::Usual,
         };
@@ -72,8 +72,12 @@ impl InitArgs {
             members: self.members.map_or(Expected::USUAL.members, |members| members as usize),
             ..self.machine.over(Expected::USUAL)
         };
+        if self.model.is_none() {
+            self.must_allow_choice(&expected)?;
+        }
         Ok(Wish {
-            model: name(&self.model),
+            model: self.model.as_ref().map_or(SMALLEST_PRESET.to_owned(), name),
+            names_model: self.model.is_some(),
             text: self.text.iter().map(name).collect(),
             tokenizer: self.tokenizer.as_ref().map(name),
             column: self.column.clone(),
@@ -85,6 +89,19 @@ impl InitArgs {
             names_members: self.members.is_some(),
             expected,
         })
+    }
+
+    /// Checks that the other options let Murmur choose the model.
+    fn must_allow_choice(&self, expected: &Expected) -> Result<()> {
+        Err(usage(if self.lora {
+            "--lora: adapters need a trained model; give --model hf://ORG/NAME, or leave --lora out"
+        } else if self.days.is_none() {
+            "--model is missing. Name a preset such as 135m, or a trained model such as hf://ORG/NAME. Or give the run's length in --days, and Murmur chooses a new model for that time"
+        } else if expected.tokens_per_sec.is_some() {
+            "--tokens-per-sec: a speed holds for one model; name the model that you have measured with --model"
+        } else {
+            return Ok(());
+        }))
     }
 }
 
@@ -105,7 +122,13 @@ pub fn run(args: &InitArgs) -> Result<()> {
             .filter(|_| 2.0 * forecast.muon_secs > forecast.train_secs),
     );
     warnings.extend(warnings_of_new(&plan, expected.members)?);
-    println!("# Written by `murmur init`. `murmur plan FILE` tells what the run costs.\n# {length}\n");
+    let mut better = BetterModel::all(&plan, &expected, &forecast, recipe.text().tokens);
+    better.retain(|one| args.model.is_some() || !one.is_for_all);
+    println!("# Written by `murmur init`. `murmur plan FILE` tells what the run costs.");
+    if let Some(reason) = &recipe.model_reason {
+        println!("# {reason}");
+    }
+    println!("# {length}\n");
     print!("{}", recipe.to_run_file());
     let stderr = Progress::new(true);
     describe(recipe.text(), &plan.tokenizer)
@@ -113,6 +136,9 @@ pub fn run(args: &InitArgs) -> Result<()> {
         .for_each(|line| stderr.line(line));
     if let Some(cost) = recipe.text().cost {
         stderr.line(&cost_in_words(cost, plan.streams, machine.line));
+    }
+    if let Some(reason) = &recipe.model_reason {
+        stderr.line(reason);
     }
     stderr.line(&format!(
         "{length}\nMembers train for {:.0}% of a round. Create the run with `murmur new FILE`.",
@@ -124,6 +150,7 @@ pub fn run(args: &InitArgs) -> Result<()> {
             stderr.line(&line);
         }
     }
+    better.iter().for_each(|one| stderr.line(&one.what));
     let memory = (!machine.card.is_cpu()).then(|| MainMemory::of(&plan).in_words());
     for need in memory.into_iter().chain(relay_advice(&plan, &forecast)) {
         stderr.line(&need);

@@ -18,6 +18,7 @@ use crate::forecast::needs::{MainMemory, relay_advice};
 use crate::forecast::scaling::Scaling;
 use crate::forecast::text::{MOST_EPOCHS, estimated_tokens, guessed_cost, is_remote};
 use crate::forecast::{Expected, Forecast, Limit, Line, Machine, length_in_words, time};
+use crate::recipe::BetterModel;
 use crate::run_file::{Choices, PlannedSets, RunPlan, Text, Variants, must_describe_a_run};
 
 #[derive(Debug, Args)]
@@ -119,6 +120,7 @@ struct Report {
     forecasts: Vec<Forecast>,
     warnings: Vec<String>,
     advice: Vec<Advice>,
+    better_models: Vec<BetterModel>,
     settings: Choices,
 }
 
@@ -167,6 +169,7 @@ fn report(args: &PlanArgs) -> Result<Report> {
     warnings.extend(epochs.filter(|epochs| *epochs > MOST_EPOCHS as f64).map(|epochs| {
         format!("The run reads its text about {epochs:.1} times, and learns little after {MOST_EPOCHS}. Add text, or plan fewer tokens.")
     }));
+    let better_models = BetterModel::all(&plan, &expected, largest, text_tokens);
     Ok(Report {
         summary,
         parameters: plan.param_count(),
@@ -183,6 +186,7 @@ fn report(args: &PlanArgs) -> Result<Report> {
         scaling,
         warnings,
         advice,
+        better_models,
         forecasts,
         settings: plan.choices,
     })
@@ -248,6 +252,7 @@ impl Report {
         let against_rtx4090 = self.forecasts.last().and_then(Forecast::against_rtx4090);
         lines.extend(against_rtx4090.map(|line| format!("\n{line}")));
         lines.extend(self.scaling.lines().iter().map(|line| format!("\n{line}")));
+        lines.extend(self.better_models.iter().map(|one| format!("\n{}", one.what)));
         lines.extend(self.warnings.iter().map(|warning| format!("\nWarning: {warning}")));
         if let Some(base) = self.forecasts.last().filter(|_| !self.advice.is_empty()) {
             let members = count(base.members as u64, "member");

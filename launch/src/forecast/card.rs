@@ -227,6 +227,13 @@ impl Cards {
         self.0.iter().fold(Card::CPU, stronger)
     }
 
+    /// Returns the cards that have more memory than the smallest, if there are any.
+    pub fn without_smallest(&self) -> Option<Self> {
+        let least = self.0.iter().map(|card| card.gib).min()?;
+        let larger = Vec::from_iter(self.0.iter().copied().filter(|card| card.gib > least));
+        (!larger.is_empty()).then_some(Self(larger))
+    }
+
     /// Returns the text that reads back as these cards.
     pub fn spelled(&self) -> String {
         Vec::from_iter(self.0.iter().map(|card| card.spelled())).join(",")

@@ -66,13 +66,17 @@ impl Recipe {
         self.subject.most_tokens() == Some(self.tokens())
     }
 
+    pub(super) fn is_late(&self, forecast: &Forecast) -> bool {
+        matches!(self.wish.length, Length::Days(days) if forecast.days > Some(days))
+    }
+
     /// Says why the run does not take the days that the founder has asked for.
     pub(super) fn warning_of_days(&self, forecast: &Forecast) -> Option<String> {
         let Length::Days(days) = self.wish.length else {
             return None;
         };
         let planned = forecast.days?;
-        if planned > days {
+        if self.is_late(forecast) {
             return Some(format!(
                 "The run takes {}, longer than --days {days}, and {} of that pass before round 1. Give it more days, or choose a smaller model.",
                 time(planned * DAY),

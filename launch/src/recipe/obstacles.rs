@@ -45,7 +45,7 @@ impl Recipe {
         }))
     }
 
-    fn obstacle(&self) -> Option<String> {
+    pub(super) fn obstacle(&self) -> Option<String> {
         let (&Expected { members, line, .. }, rounds) = (&self.wish.expected, &self.rounds);
         let (model_bytes, join_secs) = ends::download(&self.plan, line);
         let memory = CardMemory::of(&self.plan).least_bytes;

@@ -7,6 +7,7 @@ use datasets::{Manifest, PrepareOptions, Vocabulary};
 use observer::folders::cache_home;
 use observer::output::{count, usage};
 use toml::Table;
+use tracing::subscriber::{NoSubscriber, with_default};
 use trainer::checkpoint::is_captured;
 use trainer::checkpoint::sample::WeightSample;
 use trainer::config::{LoraConfig, ModelConfig};
@@ -32,6 +33,8 @@ const LONGEST_CONTEXT: usize = 8192;
 const CAPTURED_TOKENS: [usize; 2] = [1024, 256];
 /// Tensor cores multiply fastest if the sides of a matrix are multiples of this.
 const PADDING: usize = 128;
+/// Stands in until the context is chosen, since the default may exceed the model's.
+const ANY_CONTEXT: &str = "training.seq_len=2";
 const AS_ASKED: &str = "As you asked.";
 const FREE_CONTEXT: &str = "The context, as long as the cards and the run's length allow.";
 
@@ -90,8 +93,7 @@ impl Subject {
                 RunPlan::parse(&file.to_string(), &sets, Path::new("."))?
             }
             folder => {
-                // The default may exceed the model's context.
-                sets.extend((!folder.as_deref().is_some_and(is_captured)).then(|| "training.seq_len=2".to_owned()));
+                sets.extend((!folder.as_deref().is_some_and(is_captured)).then(|| ANY_CONTEXT.to_owned()));
                 let mut plan = RunPlan::parse(&file.to_string(), &sets, Path::new("."))?;
                 if let Some(context) = extended_context(&plan, &text, most) {
                     let why = "Longer than the model has learned so far, so that the conversations fit.";
@@ -118,6 +120,24 @@ impl Subject {
         };
         plan.choices = file;
         Ok(Self { plan, text })
+    }
+
+    /// Returns a subject that is good only for forecasts: a new model, and the size of a text. Reads neither text nor tokenizer.
+    pub fn unread(model: &ModelConfig, is_open: bool, text: &TextFacts) -> Result<Self> {
+        let mut file = Choices::default();
+        file.add("open", &is_open, AS_ASKED);
+        for (key, value) in shape(model, model.vocab_size)? {
+            file.add(&format!("model.{key}"), &value, AS_ASKED);
+        }
+        // The file's vocabulary is larger than its tokenizer, which would give a warning.
+        let mut plan = with_default(NoSubscriber::new(), || {
+            RunPlan::parse(&file.to_string(), &[ANY_CONTEXT.to_owned()], Path::new("."))
+        })?;
+        plan.choices = file;
+        Ok(Self {
+            plan,
+            text: text.outline(),
+        })
     }
 
     /// Prepares the text for a plan; see [`TextFacts::prepare`].
@@ -265,7 +285,7 @@ fn choose_model(wish: &Wish, prepared: Option<&Manifest>, file: &mut Choices) ->
     let (named, folder) = (ModelConfig::preset(&wish.model.to_lowercase()), Path::new(&wish.model));
     let is_preset = named.is_some();
     match named {
-        Some(_) if folder.join("config.json").exists() || is_captured(folder) => {
+        Some(_) if wish.names_model && (folder.join("config.json").exists() || is_captured(folder)) => {
             return Err(usage(format!(
                 "--model {0}: this is both a preset with random weights, and a folder with a model. Write ./{0} for the folder, or run this command in another folder for the preset",
                 wish.model

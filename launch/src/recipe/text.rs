@@ -51,6 +51,24 @@ pub struct TextFacts {
 }
 
 impl TextFacts {
+    /// Describes a text of which only the size and the context are known.
+    pub fn of_size(tokens: Option<u64>, context: usize) -> Self {
+        Self {
+            tokens,
+            context: Some((context, "The run has this context.")),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the size and the context, without the files and the sample.
+    pub fn outline(&self) -> Self {
+        Self {
+            tokens: self.tokens,
+            context: self.context,
+            ..Self::default()
+        }
+    }
+
     /// Lists the files of a text.
     ///
     /// # Errors

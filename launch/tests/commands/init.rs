@@ -112,6 +112,44 @@ fn a_run_takes_the_given_days_or_init_says_why_not() {
 }
 
 #[test]
+fn init_chooses_the_model_that_the_cards_the_days_and_the_text_allow() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    huge_text(home);
+    for (options, preset, words) in [
+        (
+            "huge --days 14 --members 32 --card 4090,3090",
+            "1b",
+            "`3b` is too large: it needs",
+        ),
+        (
+            "huge --days 14 --members 32 --card 4090,4060",
+            "qwen3-0.6b",
+            "--model 1b --days 14 --members 16",
+        ),
+        ("huge --days 0.5 --members 1 --card 3060", "60m", "should learn most"),
+        ("text.txt --days 14 --card 4090", "1m", "Add text"),
+    ] {
+        let said = told(home, &format!("--text {options}"));
+        assert!(
+            said.contains(&format!("chose the preset `{preset}`")) && said.contains(words),
+            "{said}"
+        );
+    }
+    // A named model stays, and both commands name a better one, also from a measured speed.
+    let named = "--model 135m --text huge --days 14 --members 8 --card 4090";
+    assert!(told(home, named).contains("clearly better model from the preset `1b`"));
+    assert_eq!(init(home, named)["model"]["dim"], 576);
+    let plan = report(home, "plan init.toml");
+    let measured = format!("plan init.toml --tokens-per-sec {}", plan["machine"]["tokens_per_sec"]);
+    let tokens = |plan: &Value| plan["better_models"][0]["tokens"].as_f64().unwrap();
+    assert!(
+        (tokens(&report(home, &measured)) / tokens(&plan) - 1.0).abs() < 0.15,
+        "{plan}"
+    );
+}
+
+#[test]
 fn a_short_run_of_a_small_model_takes_larger_steps_at_a_higher_rate() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
@@ -242,6 +280,13 @@ fn a_run_that_cannot_work_is_refused_with_the_nearest_that_can() {
         ("--model 1m --text absent.txt", &["absent.txt"]),
         ("--model 1m --text short.txt", &["more text"]),
         ("--model 1m --text text.txt --days 0", &["--days 0"]),
+        ("--text text.txt --tokens 1M", &["--model is missing", "--days"]),
+        ("--text text.txt --days 1 --lora", &["trained model"]),
+        (
+            "--text text.txt --days 1 --tokens-per-sec 900",
+            &["holds for one model"],
+        ),
+        ("--text short.txt --days 1", &["more text"]),
     ] {
         refused(home, &Vec::from_iter(format!("init {options}").split(' ')), 2, words);
     }

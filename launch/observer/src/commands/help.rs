@@ -12,7 +12,7 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
         ("join", "Joins a run, or continues after a stop, and trains until Ctrl-C.\n\nThe first time, give the ticket. Later, start it with the same --dir and without the ticket: it is the same member, with the same points."),
     ]),
     ("Prepare a run", &[
-        ("init", "Writes a run file that suits a model, a text and the members, with a reason for each value.\n\nIt prints the file. A model on the Hub is downloaded, because its weights decide the learning rate. If a large model is to train on CPUs, and you name no card and no speed, the command times a step on this computer."),
+        ("init", "Writes a run file that suits a model, a text and the members, with a reason for each value.\n\nIt prints the file. With --days and without --model, it chooses a new model that suits the members' GPUs. A model on the Hub is downloaded, because its weights decide the learning rate. If a large model is to train on CPUs, and you name no card and no speed, the command times a step on this computer."),
         ("plan", "Tells what a run would cost its members: traffic, time and disk, and the settings that would help.\n\nThe figures are computed for equal members. The command creates nothing, and uses no network."),
         ("data", "Prepares, shows and checks training data."),
         ("train", "Trains alone, without a network."),
