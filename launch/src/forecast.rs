@@ -291,7 +291,7 @@ impl Forecast {
     pub fn against_rtx4090(&self) -> Option<String> {
         self.rtx4090_alone.as_ref().map(|alone| {
             format!(
-                "For {}: {}",
+                "Compared with {}, {}",
                 count(self.members as u64, "member"),
                 alone.in_words("one RTX 4090")
             )

@@ -171,10 +171,14 @@ impl Recipe {
             }
             _ => usual.min(most.unwrap_or(usual)),
         };
-        let recipe = Self::with_tokens(wish, subject, tokens)?;
-        match wish.length {
-            Length::Days(days) => recipe.filling(days),
-            _ => Ok(recipe),
+        Self::with_tokens(wish, subject, tokens)?.with_length()
+    }
+
+    /// Changes the tokens if the wish names days.
+    fn with_length(self) -> Result<Self> {
+        match self.wish.length {
+            Length::Days(days) => self.filling(days),
+            _ => Ok(self),
         }
     }
 
@@ -376,9 +380,13 @@ impl Recipe {
     pub fn warnings(&self, forecast: &Forecast) -> Vec<String> {
         let params = self.plan.architecture().param_count() as u64;
         let is_short = self.plan.fine_tuning.is_none() && self.tokens() < TOKENS_PER_PARAMETER * params / 4;
+        let remedy = match self.wish.names_model {
+            true => "A smaller model would learn as much sooner",
+            false => "It would learn more with more days and text",
+        };
         let short = is_short.then(|| {
             format!(
-                "A new model of this size needs about {}, and this run has {}. A smaller model would learn as much sooner, and a published one (--model hf://ORG/NAME) far more.",
+                "A new model of this size needs about {}, and this run has {}. {remedy}, and a published one (--model hf://ORG/NAME) far more.",
                 count(TOKENS_PER_PARAMETER * params, "token"),
                 thousands(self.tokens())
             )

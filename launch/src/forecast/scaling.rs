@@ -48,17 +48,17 @@ impl Scaling {
     }
 
     pub fn lines(&self) -> Vec<String> {
-        let further = match self.speedup_beyond_saturation {
-            None => "Twice as many would save less than a fifth of the time to the same loss".to_owned(),
-            Some(..1.01) => "The further members that are planned bring the same loss no sooner".to_owned(),
+        let planned = match self.speedup_beyond_saturation {
+            None => String::new(),
+            Some(..1.01) => ", and all the planned members save none".to_owned(),
             Some(speedup) => format!(
-                "The further members that are planned save only about {:.0}% of the time to the same loss",
+                ", and all the planned members save about {:.0}%",
                 100.0 * (1.0 - 1.0 / speedup)
             ),
         };
         let members = self.saturating_members.map(|members| {
             format!(
-                "With rounds that suit them, this run has work for about {}. {further} (extrapolated).",
+                "With rounds that suit them, this run has work for about {}. Twice as many would save less than a fifth of the time to the same loss{planned} (extrapolated).",
                 count(members as u64, "member")
             )
         });

@@ -34,12 +34,16 @@ impl Recipe {
             .into_iter()
             .filter_map(|kind| self.first_that_works(kind))
             .collect();
+        let with_model = match self.wish.names_model {
+            true => String::new(),
+            false => format!(" with --model {}", self.wish.model),
+        };
         Err(usage(match nearest.is_empty() {
             true => format!(
-                "this run cannot work: {obstacle}. No single change helps; begin with a smaller --model, and leave --tokens out"
+                "this run cannot work{with_model}: {obstacle}. No single change helps; begin with a smaller --model, and leave --tokens out"
             ),
             false => format!(
-                "this run cannot work: {obstacle}. The nearest that can has {}",
+                "this run cannot work{with_model}: {obstacle}. The nearest that can has {}",
                 nearest.join(", or ")
             ),
         }))

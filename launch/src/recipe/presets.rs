@@ -70,10 +70,9 @@ impl Contest {
     /// Plans the run of a preset, or says what prevents it.
     fn candidate(&self, preset: &Preset) -> Result<Candidate, String> {
         let said = |error: anyhow::Error| error.to_string();
-        let mut wish = self.wish.clone();
-        let subject = Subject::unread(&preset.model(self.vocab_size), wish.is_open, &self.text).map_err(said)?;
+        let subject = Subject::unread(&preset.model(self.vocab_size), self.wish.is_open, &self.text).map_err(said)?;
         let usual_tokens = TOKENS_PER_PARAMETER * subject.plan.param_count() as u64;
-        let usual = Recipe::with_tokens(&wish, &subject, usual_tokens).map_err(said)?;
+        let mut usual = Recipe::with_tokens(&self.wish, &subject, usual_tokens).map_err(said)?;
         let work = usual.plan.workload();
         if let Some(card) = self.cards().iter().find(|card| !card.trains_whole(&work)) {
             let needed = match card.is_cpu() {
@@ -83,8 +82,8 @@ impl Contest {
             return Err(format!("it needs {}, too much for {}", Bytes(needed), card.in_words()));
         }
         let estimate = 1.0 / self.cards()[0].pace(&work).token_secs;
-        wish.expected.tokens_per_sec = self.efficiency.map(|efficiency| efficiency * estimate);
-        let recipe = Recipe::choose(&wish, &subject).map_err(said)?;
+        usual.wish.expected.tokens_per_sec = self.efficiency.map(|efficiency| efficiency * estimate);
+        let recipe = usual.with_length().map_err(said)?;
         recipe.obstacle().map_or(Ok(()), Err)?;
         let forecast = recipe.forecast().map_err(said)?;
         if recipe.is_late(&forecast) {
@@ -104,11 +103,19 @@ impl Contest {
             true => Ok(one),
             false => Err("it would get too few tokens".to_owned()),
         };
-        let all =
-            Vec::from_iter(Preset::ranked().map(|preset| (preset.name, self.candidate(&preset).and_then(long_enough))));
-        let possible = || all.iter().filter_map(|(_, one)| one.as_ref().ok());
-        let lowest = possible().map(Candidate::loss).min_by(f64::total_cmp)?;
-        let best = *possible().find(|one| one.loss() <= lowest + TIE)?;
+        let (mut all, mut lowest) = (Vec::new(), f64::INFINITY);
+        for preset in Vec::from_iter(Preset::ranked()).iter().rev() {
+            let one = self.candidate(preset).and_then(long_enough);
+            let loss = one.as_ref().ok().map(Candidate::loss);
+            // Still smaller presets would be worse.
+            if loss > Some(lowest + CLEARLY_BETTER) {
+                break;
+            }
+            lowest = lowest.min(loss.unwrap_or(lowest));
+            all.insert(0, (preset.name, one));
+        }
+        let mut possible = all.iter().filter_map(|(_, one)| one.as_ref().ok());
+        let best = *possible.find(|one| one.loss() <= lowest + TIE)?;
         let next = all.iter().skip_while(|(name, _)| *name != best.name).nth(1);
         let larger = next.map(|(name, one)| match one {
             Ok(_) => format!("The larger `{name}` would not be clearly better."),
@@ -216,19 +223,22 @@ impl BetterModel {
         let card = expected.cards.as_ref().map(Cards::spelled).unwrap_or_default();
         let is_for_all = members == run.members;
         let (who, crowd) = match is_for_all {
-            true => ("these members".to_owned(), String::new()),
+            true => (String::new(), String::new()),
             false => (
-                format!("the larger GPUs alone ({})", count(members as u64, "member")),
+                format!(
+                    ", even if only the larger GPUs train ({})",
+                    count(members as u64, "member")
+                ),
                 format!(" --members {members} --card '{card}'"),
             ),
         };
         let text = if contest.text.tokens.is_none() {
-            ", if there is enough text"
+            " That needs enough text."
         } else {
             ""
         };
         let what = format!(
-            "In the same {}, {who} should get a clearly better model from the preset `{name}` and {}{text} (extrapolated). To plan that, give `murmur init` the options --model {name} --days {}{crowd}.",
+            "In the same {}, the preset `{name}` should give a clearly better model{who}, with {} (extrapolated).{text} To plan it, give `murmur init` the options --model {name} --days {}{crowd}.",
             time(days * DAY),
             count(best.tokens, "token"),
             two_digits(days)

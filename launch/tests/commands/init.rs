@@ -138,7 +138,7 @@ fn init_chooses_the_model_that_the_cards_the_days_and_the_text_allow() {
     }
     // A named model stays, and both commands name a better one, also from a measured speed.
     let named = "--model 135m --text huge --days 14 --members 8 --card 4090";
-    assert!(told(home, named).contains("clearly better model from the preset `1b`"));
+    assert!(told(home, named).contains("`1b` should give a clearly better model"));
     assert_eq!(init(home, named)["model"]["dim"], 576);
     let plan = report(home, "plan init.toml");
     let measured = format!("plan init.toml --tokens-per-sec {}", plan["machine"]["tokens_per_sec"]);
