@@ -16,10 +16,10 @@ const SIZE_EXPONENT: f64 = 0.05;
 const LENGTH_EXPONENT: f64 = 0.34;
 /// The share of further tokens that a new model needs if a step of all members has the critical batch.
 const COST_OF_BATCH: f64 = 0.34;
-/// In fine-tuning, local steps add this share of the tokens, times the root of the members, in a run of the usual length.
-const TUNING_COST_OF_LOCAL_STEPS: f64 = 0.2;
-/// Beyond so many members, the factor of fine-tuning grows by a further root of the members.
-const TUNING_CROWDED_FROM: f64 = 24.0;
+/// In the cautious factor, local steps add this share of the tokens, times the root of the members, in a run of the usual length.
+const CAUTIOUS_COST_OF_LOCAL_STEPS: f64 = 0.2;
+/// Beyond so many members, the cautious factor grows by a further root of the members.
+const CROWDED_FROM: f64 = 24.0;
 /// Compression doubles the tokens if a member sends only so many bytes for each parameter during the whole run.
 const DOUBLING_BYTES: f64 = 1.3;
 /// The share of further tokens for each unit of [`sum_noise`]. Sums have no accumulator, so further rounds do not lower it.
@@ -55,14 +55,26 @@ pub struct RunShape {
 
 impl RunShape {
     pub fn token_factor(&self) -> f64 {
-        let training = if self.is_fine_tuning {
-            self.factor_of_tuning()
-        } else {
-            self.factor_of_pretraining()
-        };
+        match self.is_fine_tuning {
+            true => self.cautious_factor(),
+            false => self.factor_of_pretraining() * self.factor_of_exchange(),
+        }
+    }
+
+    /// Returns a factor that is fitted to tiny runs only, and charges the batch in full. It serves where no published result
+    /// does: for fine-tuning, and for choosing among Murmur's rounds. With the other fit, a crowd would get rounds half as long
+    /// again, and its model no sooner.
+    pub fn cautious_factor(&self) -> f64 {
+        let members = self.members as f64;
+        let local_steps = CAUTIOUS_COST_OF_LOCAL_STEPS * (members * self.length()).sqrt();
+        let crowding = (members / CROWDED_FROM).sqrt().max(1.0);
+        (1.0 + local_steps + self.batch()) * self.factor_of_exchange() * crowding
+    }
+
+    fn factor_of_exchange(&self) -> f64 {
         let compression = DOUBLING_BYTES / self.useful_bytes();
         let sums = COST_OF_SUM_NOISE * self.sum_noise;
-        training * (1.0 + compression) * (1.0 + sums)
+        (1.0 + compression) * (1.0 + sums)
     }
 
     /// Returns the factor of a new model whose members exchange whole updates.
@@ -71,14 +83,6 @@ impl RunShape {
         let smallness = (1e9 / self.params as f64).powf(SIZE_EXPONENT);
         let local_steps = crowd * smallness * self.length().powf(LENGTH_EXPONENT);
         1.0 + local_steps + COST_OF_BATCH * self.batch()
-    }
-
-    /// Returns the same for a trained model. It is a cautious fit to tiny runs, and charges the batch in full.
-    fn factor_of_tuning(&self) -> f64 {
-        let members = self.members as f64;
-        let local_steps = TUNING_COST_OF_LOCAL_STEPS * (members * self.length()).sqrt();
-        let crowding = (members / TUNING_CROWDED_FROM).sqrt().max(1.0);
-        (1.0 + local_steps + self.batch()) * crowding
     }
 
     /// Returns the run's length as a multiple of the usual one. The loss of a model with many tokens for each parameter falls
