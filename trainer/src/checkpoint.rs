@@ -14,7 +14,7 @@
 //! peer fetches a snapshot by this hash and checks the bytes against it, so any peer can serve them. Reading accepts
 //! only the canonical header, the exact length and finite values, so each model has one file.
 //!
-//! The submodules import models from Hugging Face folders and GGUF files, and export Hugging Face folders.
+//! The submodules import and export models as Hugging Face folders and GGUF files.
 
 use std::fs::File;
 use std::io::{BufWriter, Read, Write};
@@ -31,7 +31,11 @@ use crate::model::{Entry, Layout};
 #[doc(hidden)]
 pub mod adapters;
 pub mod gguf;
+#[doc(hidden)]
+pub mod gguf_splits;
 mod gguf_vocabulary;
+#[doc(hidden)]
+pub mod gguf_writer;
 mod graph;
 mod hf_config;
 mod import;

@@ -33,6 +33,8 @@ use crate::model::frequencies;
 /// Length of the longest accepted name of a key or tensor, in bytes. The format allows 65535 bytes for keys and 64 for
 /// tensors.
 const MAX_NAME: u64 = 65_535;
+/// The alignment of the data in bytes, unless a file names another.
+pub(super) const ALIGNMENT: usize = 32;
 
 /// A value of the metadata.
 #[derive(Debug, Clone, PartialEq)]
@@ -369,7 +371,7 @@ impl Cursor<'_> {
 fn alignment(metadata: &BTreeMap<String, Value>) -> u64 {
     match metadata.get("general.alignment") {
         Some(&Value::Unsigned(alignment)) if alignment.is_power_of_two() => alignment,
-        _ => 32,
+        _ => ALIGNMENT as u64,
     }
 }
 
@@ -392,29 +394,48 @@ fn shortest(value: f32) -> f64 {
     value.to_string().parse().unwrap_or(f64::from(value))
 }
 
-/// Maps the format's type numbers to supported encodings.
+/// The format's type numbers of the supported encodings.
+pub(super) const ENCODINGS: [(u32, Encoding); 13] = [
+    (0, Encoding::F32),
+    (1, Encoding::F16),
+    (2, Encoding::Q4_0),
+    (3, Encoding::Q4_1),
+    (6, Encoding::Q5_0),
+    (7, Encoding::Q5_1),
+    (8, Encoding::Q8_0),
+    (10, Encoding::Q2K),
+    (11, Encoding::Q3K),
+    (12, Encoding::Q4K),
+    (13, Encoding::Q5K),
+    (14, Encoding::Q6K),
+    (30, Encoding::Bf16),
+];
+
 fn encoding(kind: u32) -> Option<Encoding> {
-    match kind {
-        0 => Some(Encoding::F32),
-        1 => Some(Encoding::F16),
-        2 => Some(Encoding::Q4_0),
-        3 => Some(Encoding::Q4_1),
-        6 => Some(Encoding::Q5_0),
-        7 => Some(Encoding::Q5_1),
-        8 => Some(Encoding::Q8_0),
-        10 => Some(Encoding::Q2K),
-        11 => Some(Encoding::Q3K),
-        12 => Some(Encoding::Q4K),
-        13 => Some(Encoding::Q5K),
-        14 => Some(Encoding::Q6K),
-        30 => Some(Encoding::Bf16),
-        _ => None,
-    }
+    let known = ENCODINGS.iter().find(|(one, _)| *one == kind);
+    known.map(|(_, encoding)| *encoding)
 }
 
 /// Name of the tensor with the factors that stretch the RoPE wavelengths of Llama 3: one factor for each pair of values
 /// in a head.
 pub(crate) const ROPE_FACTORS: &str = "rope_freqs.weight";
+
+/// Returns the values of the tensor [`ROPE_FACTORS`] for a model.
+pub(super) fn rope_factors(config: &ModelConfig) -> Vec<f32> {
+    let plain = ModelConfig {
+        rope_scaling: None,
+        ..config.clone()
+    };
+    let pairs = frequencies(&plain).into_iter().zip(frequencies(config));
+    pairs.map(|(plain, stretched)| (plain / stretched) as f32).collect()
+}
+
+pub(super) fn norm_eps_key(family: Family) -> &'static str {
+    match family.facts().has_biases_everywhere {
+        true => "attention.layer_norm_epsilon",
+        false => "attention.layer_norm_rms_epsilon",
+    }
+}
 
 /// Reads and checks the model that the metadata describe. If the model handles long texts by a method that Murmur does
 /// not support, also returns the method's name; see [`super::Imported::limit`].
@@ -484,12 +505,8 @@ fn llama3(gguf: &Gguf, plain: &ModelConfig) -> Result<RopeScaling, ImportError> 
         ..plain.clone()
     };
     validate(&gguf.path, &stretched)?;
-    let expected: Vec<f64> = frequencies(plain)
-        .iter()
-        .zip(frequencies(&stretched))
-        .map(|(plain, stretched)| plain / stretched)
-        .collect();
-    let near = |(found, expected): (&f32, &f64)| (f64::from(*found) - expected).abs() < 1e-4 * expected;
+    let expected = rope_factors(&stretched);
+    let near = |(found, expected): (&f32, &f32)| (found - expected).abs() < 1e-4 * expected;
     if factors.len() == expected.len() && factors.iter().zip(&expected).all(near) {
         return Ok(scaling);
     }
@@ -545,10 +562,7 @@ impl Keys<'_> {
     }
 
     fn norm_eps(&self, family: Family) -> Result<f64, ImportError> {
-        let key = match family.facts().has_biases_everywhere {
-            true => "attention.layer_norm_epsilon",
-            false => "attention.layer_norm_rms_epsilon",
-        };
+        let key = norm_eps_key(family);
         let eps = self.number(key)?;
         eps.ok_or_else(|| self.unexpected(self.get(key).0, None, "a number"))
     }

@@ -7,11 +7,8 @@ use datasets::vocabulary::json::{assembled, byte_level, config, generation};
 use serde_json::{Value, json};
 
 use super::gguf::{self, Gguf};
+use super::gguf_splits::{DIGIT, GPT2_WORDS, SPLITS};
 use super::tensors::{ImportError, unexpected};
-
-/// How Llama 3 splits a text before it merges tokens (its `tokenizer.json`). Qwen2 takes single digits instead of up to
-/// three.
-const LLAMA3_WORDS: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
 
 /// GGUF's type numbers of tokens that are never split or merged: control tokens and user-defined ones.
 const WHOLE_TOKENS: [i64; 2] = [CONTROL, 4];
@@ -21,8 +18,7 @@ const CONTROL: i64 = 3;
 /// Returns the vocabulary of a GGUF file, as the files of a Hugging Face folder.
 ///
 /// # Errors
-/// The tokenizer is not a byte-level BPE with the splitting rules of GPT-2, SmolLM, Llama 3 or Qwen2, or its tokens are
-/// not distinct.
+/// The tokenizer is not a byte-level BPE with a known way to split words, or its tokens are not distinct.
 pub fn gguf_vocabulary(gguf: &Gguf) -> Result<BTreeMap<String, String>, ImportError> {
     let key = "tokenizer.ggml.model";
     let model = gguf.text(key).unwrap_or("absent");
@@ -111,25 +107,31 @@ fn texts<'a>(gguf: &'a Gguf, key: &str) -> Result<&'a [String], ImportError> {
 /// other settings in which it differs from the tokenizer of GPT-2.
 fn cut(gguf: &Gguf) -> Result<(Value, Value), ImportError> {
     let key = "tokenizer.ggml.pre";
-    let split = |pattern: &str| json!({"type": "Split", "pattern": {"Regex": pattern}, "behavior": "Isolated", "invert": false});
-    let sequence = |first: Value, second: Value| json!({"type": "Sequence", "pretokenizers": [first, second]});
-    match gguf.text(key).unwrap_or("gpt-2") {
-        "gpt-2" => Ok((byte_level(true), json!({}))),
-        "smollm" => {
-            let digits = json!({"type": "Digits", "individual_digits": true});
-            Ok((sequence(digits, byte_level(true)), json!({})))
-        }
-        "llama-bpe" | "llama3" => {
-            let whole_words = json!({"ignore_merges": true});
-            Ok((sequence(split(LLAMA3_WORDS), byte_level(false)), whole_words))
-        }
-        "qwen2" => {
-            let words = LLAMA3_WORDS.replace("{1,3}", "");
-            Ok((
-                sequence(split(&words), byte_level(false)),
-                json!({"normalizer": {"type": "NFC"}}),
-            ))
-        }
-        other => Err(unexpected(&gguf.path, key, other, "gpt-2, smollm, llama-bpe or qwen2")),
+    let name = match gguf.text(key).unwrap_or("gpt-2") {
+        "llama3" => "llama-bpe",
+        name => name,
+    };
+    let Some(split) = SPLITS.iter().find(|split| split.name == name) else {
+        let [others @ .., last] = SPLITS.each_ref().map(|split| split.name);
+        let expected = format!("{} or {last}", others.join(", "));
+        return Err(unexpected(&gguf.path, key, name, expected));
+    };
+    let step = |pattern: &&str| match *pattern {
+        DIGIT => json!({"type": "Digits", "individual_digits": true}),
+        GPT2_WORDS => byte_level(true),
+        _ => json!({"type": "Split", "pattern": {"Regex": pattern}, "behavior": "Isolated", "invert": false}),
+    };
+    let mut steps: Vec<Value> = split.patterns.iter().map(step).collect();
+    if !split.patterns.contains(&GPT2_WORDS) {
+        steps.push(byte_level(false));
     }
+    let cut = match &steps[..] {
+        [only] => only.clone(),
+        _ => json!({"type": "Sequence", "pretokenizers": steps}),
+    };
+    let normalizer = (name == "qwen2").then(|| json!({"type": "NFC"}));
+    Ok((
+        cut,
+        json!({"ignore_merges": split.ignore_merges, "normalizer": normalizer}),
+    ))
 }

@@ -168,11 +168,11 @@ pub(crate) fn to_layout_order<T: Copy>(part: &Part, values: Vec<T>) -> Vec<T> {
     }
 }
 
-/// Reorders values of the flat vector for a Hugging Face file. This is the inverse of [`to_layout_order`], except for
-/// `Change::Paired`, which only GGUF files need.
+/// Reorders values of the flat vector for a file. This is the inverse of [`to_layout_order`].
 pub(crate) fn to_file_order(part: &Part, values: &[f32]) -> Vec<f32> {
     match (part.change, part.shape.as_slice()) {
         (Change::Transposed, &[rows, columns]) => transposed(values, columns, rows),
+        (Change::Paired { heads }, &[rows, columns]) => join_pairs(values, rows / heads, columns),
         _ => values.to_vec(),
     }
 }
@@ -194,6 +194,19 @@ fn split_pairs<T: Copy>(values: &[T], hd: usize, columns: usize) -> Vec<T> {
             for pair in 0..hd / 2 {
                 out.extend_from_slice(row(2 * pair + half));
             }
+        }
+    }
+    out
+}
+
+/// Reorders the rows from halves to pairs. This is the inverse of [`split_pairs`].
+fn join_pairs(values: &[f32], hd: usize, columns: usize) -> Vec<f32> {
+    let mut out = Vec::with_capacity(values.len());
+    for head in values.chunks(hd * columns) {
+        let (first, second) = head.split_at(hd / 2 * columns);
+        for (one, other) in first.chunks(columns).zip(second.chunks(columns)) {
+            out.extend_from_slice(one);
+            out.extend_from_slice(other);
         }
     }
     out
