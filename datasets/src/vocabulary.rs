@@ -46,6 +46,17 @@ const TOKEN_ROLES: [&str; 7] = ["bos", "eos", "pad", "unk", "sep", "cls", "mask"
 #[derive(Clone)]
 pub struct Vocabulary(Arc<Inner>);
 
+/// The contents of a vocabulary's files.
+#[doc(hidden)]
+pub struct Description {
+    /// The `tokenizer.json`, with the added tokens of all files.
+    pub tokenizer: Value,
+    /// Each name that a chat template has for a special token, such as `eos_token`, with the token's text if there is one.
+    pub roles: Vec<(String, Option<String>)>,
+    pub template: Option<String>,
+    pub template_for_tools: Option<String>,
+}
+
 struct Inner {
     name: String,
     files: BTreeMap<String, String>,
@@ -418,6 +429,23 @@ impl Vocabulary {
         let for_tools = for_tools.filter(|_| for_tools != usual);
         let read = |usual| ChatTemplate::with_tools(usual, for_tools, &tokens.collect::<Vec<_>>());
         usual.map(read).transpose()
+    }
+
+    /// Returns what the files say, for writing the vocabulary in another format.
+    #[doc(hidden)]
+    pub fn description(&self) -> Result<Description, VocabularyError> {
+        let (mut tokenizer, beside) = (read(self.files(), TOKENIZER)?, beside(self.files())?);
+        if self.0.rules > Rules::First {
+            beside.add_to(&mut tokenizer);
+        }
+        let names = TOKEN_ROLES.map(|role| format!("{role}_token")).into_iter();
+        let template = |name| self.template_named(&beside.config, name).map(str::to_owned);
+        Ok(Description {
+            tokenizer,
+            roles: Vec::from_iter(names.map(|name| (name.clone(), beside.named(&name).map(str::to_owned)))),
+            template: template("default"),
+            template_for_tools: template("tool_use").filter(|own| Some(own) != template("default").as_ref()),
+        })
     }
 
     /// Returns the vocabulary in which conversations are written. Only `bytes` needs another one, because it has no special

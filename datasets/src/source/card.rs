@@ -24,21 +24,35 @@ pub(super) struct Split {
 
 /// Returns the configurations that a README names, or `None` if it has no card.
 pub(super) fn configurations(readme: &str) -> Result<Option<Vec<Configuration>>, String> {
-    let mut lines = readme.trim_start_matches('\u{feff}').trim_start().lines();
-    if lines.next().map(str::trim_end) != Some("---") {
+    let Some(yaml) = entry(readme, "configs") else {
         return Ok(None);
-    }
-    // Only `configs` is parsed, so a fault in another key does no harm.
-    let card = lines.take_while(|line| line.trim_end() != "---");
-    let mut lines = card.skip_while(|line| !line.starts_with("configs:"));
-    let first = lines.next();
-    let rest = lines.take_while(|line| !line.starts_with(char::is_alphabetic));
-    let yaml = first.into_iter().chain(rest).collect::<Vec<_>>().join("\n");
+    };
     let card = parse(&yaml).map_err(|fault| {
         format!("the list `configs` in its README.md cannot be read ({fault}): name the files or a folder in it")
     })?;
     let each = card.iter().flat_map(|card| one_or_more(&card["configs"]));
     Ok(Some(each.map(configuration).collect()))
+}
+
+/// Returns the value of a key in the card of a data set or a model, or the first of several.
+#[doc(hidden)]
+pub fn card_value(readme: &str, key: &str) -> Option<String> {
+    let card = parse(&entry(readme, key)?).ok()?;
+    text(one_or_more(&card.first()?[key]).first()?)
+}
+
+/// Returns the lines of one key, or `None` if the README has no card. Only they are parsed, so a fault in
+/// another key does no harm.
+fn entry(readme: &str, key: &str) -> Option<String> {
+    let mut lines = readme.trim_start_matches('\u{feff}').trim_start().lines();
+    if lines.next().map(str::trim_end) != Some("---") {
+        return None;
+    }
+    let (card, start) = (lines.take_while(|line| line.trim_end() != "---"), format!("{key}:"));
+    let mut lines = card.skip_while(|line| !line.starts_with(&start));
+    let first = lines.next();
+    let rest = lines.take_while(|line| !line.starts_with(char::is_alphabetic));
+    Some(first.into_iter().chain(rest).collect::<Vec<_>>().join("\n"))
 }
 
 fn parse(yaml: &str) -> Result<Vec<Yaml>, String> {
