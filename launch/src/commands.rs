@@ -5,6 +5,7 @@ pub mod audit;
 pub mod data;
 mod doctor;
 pub mod eval;
+mod export;
 pub mod generate;
 mod graph;
 mod init;
@@ -16,7 +17,7 @@ mod shell;
 mod vote;
 
 use anyhow::Result;
-use clap::Subcommand;
+use clap::{ArgMatches, Args, FromArgMatches, Subcommand};
 use observer::commands::described;
 
 use crate::demo::{self, DemoArgs};
@@ -49,9 +50,9 @@ pub enum Command {
     )]
     Eval(eval::EvalArgs),
     #[command(
-        after_help = "Example:\n  murmur export --dir ~/murmur ./model\n  murmur export --model ./SmolLM2-135M.gguf ./model"
+        after_help = "Example:\n  murmur export --dir ~/murmur ./model\n  murmur export --dir ~/murmur ./model --gguf\n  murmur export --model ./SmolLM2-135M.gguf ./model"
     )]
-    Export(generate::ExportArgs),
+    Export(export::ExportArgs),
     #[command(subcommand, after_help = "Example:\n  murmur data prepare ./texts --out ./data")]
     Data(data::DataCommand),
     #[command(
@@ -136,9 +137,59 @@ impl AnyCommand {
     }
 }
 
+/// A command, with the options for which its released arguments have no field.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct CommandLine {
+    command: AnyCommand,
+    format: export::FormatArgs,
+}
+
+impl CommandLine {
+    pub fn run(self) -> Result<()> {
+        match self.command {
+            AnyCommand::Main(Command::Export(args)) => fault::explained(|| export::run(&args, &self.format)),
+            other => other.run(),
+        }
+    }
+}
+
+impl FromArgMatches for CommandLine {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let format = matches
+            .subcommand_matches("export")
+            .map(export::FormatArgs::from_arg_matches);
+        Ok(Self {
+            command: AnyCommand::from_arg_matches(matches)?,
+            format: format.transpose()?.unwrap_or_default(),
+        })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(matches).map(|new| *self = new)
+    }
+}
+
+impl Subcommand for CommandLine {
+    fn augment_subcommands(program: clap::Command) -> clap::Command {
+        AnyCommand::augment_subcommands(program).mut_subcommands(|command| match command.get_name() {
+            "export" => export::FormatArgs::augment_args(command),
+            _ => command,
+        })
+    }
+
+    fn augment_subcommands_for_update(program: clap::Command) -> clap::Command {
+        Self::augment_subcommands(program)
+    }
+
+    fn has_subcommand(name: &str) -> bool {
+        AnyCommand::has_subcommand(name)
+    }
+}
+
 /// Defines the program with all commands.
 fn program() -> clap::Command {
-    AnyCommand::augment_subcommands(observer::commands::program())
+    CommandLine::augment_subcommands(observer::commands::program())
 }
 
 pub fn run(command: Command) -> Result<()> {
@@ -155,7 +206,7 @@ fn dispatch(command: Command) -> Result<()> {
         Command::Observe(command) => observer::commands::run(command),
         Command::Generate(args) => generate::generate(&args),
         Command::Eval(args) => eval::run(&args),
-        Command::Export(args) => generate::export(&args),
+        Command::Export(args) => export::export(&args),
         Command::Data(command) => data::run(command),
         Command::Audit(args) => audit::run(&args),
         Command::Doctor(args) => doctor::run(&args),

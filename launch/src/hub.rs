@@ -10,10 +10,11 @@ use datasets::vocabulary::{ADDED_TOKENS, FILES, is_named_template};
 use observer::folders::cache_home;
 use observer::output::{describe, usage};
 use observer::peer_dir::{PeerDir, write_whole};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use trainer::checkpoint::{adapters, is_companion, model_config};
 use trainer::config::ModelConfig;
 
+use crate::base_files::{CARD, is_passed_on};
 use crate::capturing;
 
 /// The file in a peer's directory that names the model from which its run starts.
@@ -106,6 +107,10 @@ fn download(address: &str, wanted: fn(&str) -> bool, trusts_code: bool, admit: A
         );
     }
     let folder = model.fetch(|name| name == adapters::CONFIG || (wanted(name) && !name.ends_with(".safetensors")))?;
+    let is_for_exports = |name: &str| name == CARD || is_passed_on(name);
+    if model.names().any(is_for_exports) {
+        model.fetch(is_for_exports)?;
+    }
     if adapters::has_only_adapters(&folder) && has(adapters::WEIGHTS) {
         return Ok(model.fetch(|name| name == adapters::WEIGHTS)?);
     }
@@ -163,17 +168,6 @@ pub(crate) fn note_origin(model: &Pinned, dir: &PeerDir) -> Result<()> {
 pub(crate) fn note_folder(model: &Path, dir: &PeerDir) -> Result<()> {
     let origin = json!({"base_model_name_or_path": model.canonicalize()?.to_string_lossy()});
     write_whole(&dir.path().join(ORIGIN), origin.to_string().as_bytes())
-}
-
-/// Adds the noted model to the `adapter_config.json` in `folder`, so that `peft` loads it by itself.
-pub(crate) fn name_base_model(dir: &PeerDir, folder: &Path) -> Result<()> {
-    let read = |path: &Path| serde_json::from_slice::<Map<String, Value>>(&fs::read(path).ok()?).ok();
-    let path = folder.join(adapters::CONFIG);
-    let Some((mut config, origin)) = read(&path).zip(read(&dir.path().join(ORIGIN))) else {
-        return Ok(());
-    };
-    config.extend(origin);
-    write_whole(&path, format!("{:#}\n", Value::Object(config)).as_bytes())
 }
 
 /// Returns whether a model may need the file `name` of its repository on the Hub.

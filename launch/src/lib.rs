@@ -6,10 +6,12 @@
 //! - [`device`]: `--device` and `--threads`.
 //! - [`captured`]: the graph of a captured model, and its sandbox.
 //! - [`shelf`]: results in the cache. [`capturing`] puts graphs of published models there, and [`prepared_ahead`] texts.
+//! - [`base_files`]: the files of a published model that exports pass on.
 //! - [`hub`]: downloads models and vocabularies from the Hugging Face Hub.
 //! - [`run_file`]: RUN.toml becomes the configuration that all peers share; `trainer_config` reads the trainer's part of it.
 //! - [`peer_files`]: a peer's text, model and blobs.
-//! - [`learned`]: the context and the end tokens of a run's model; [`model_folder`] writes it as a folder.
+//! - [`base_model`]: the name, the licence and those files of the model from which a run's model descends.
+//! - [`learned`]: the context and the end tokens of a run's model; [`model_folder`] writes it as a folder, and [`gguf`] for llama.cpp and Ollama.
 //! - [`model_source`]: any model on disk, with its vocabulary.
 //! - [`peer`]: one running peer from start to end.
 //! - [`forecast`]: what a run will cost each member.
@@ -22,6 +24,8 @@
 // This documentation is for people who read the source, so it may link to private items.
 #![allow(rustdoc::private_intra_doc_links)]
 
+mod base_files;
+mod base_model;
 mod captured;
 mod capturing;
 pub mod commands;
@@ -29,6 +33,7 @@ mod compat;
 pub mod demo;
 pub mod device;
 mod forecast;
+mod gguf;
 pub mod hub;
 mod ids;
 mod learned;

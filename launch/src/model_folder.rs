@@ -64,7 +64,7 @@ impl ModelFolder<'_> {
             path.parent().map(std::fs::create_dir_all).transpose()?;
             write_whole(&path, text.as_bytes())?;
         }
-        crate::hub::name_base_model(dir, self.path)
+        crate::base_model::name_in_adapters(dir, self.path)
     }
 
     fn files(&self) -> BTreeMap<String, String> {

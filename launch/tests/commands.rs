@@ -1,6 +1,7 @@
 //! Single commands, and peers that train alone.
 
 mod cli;
+mod clients;
 mod crowds;
 mod doctor;
 mod first_momentum;

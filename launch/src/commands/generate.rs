@@ -1,39 +1,28 @@
-//! `murmur generate` and `export`.
+//! `murmur generate`.
 
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use clap::Args;
-use coordinatorless::types::Round;
 use datasets::Dataset;
 use gradient_verify::proof::Statement;
 use gradient_verify::proof::inference::Inference;
-use observer::carried::Carried;
-use observer::commands::{ledger, payout};
-use observer::end::{after_round, shown_round};
-use observer::held_out::HeldOutLosses;
-use observer::output::{describe, must_be_new, print_json, quoted, thousands, usage};
-use observer::peer_dir::{PeerDir, write_whole};
+use observer::output::{print_json, usage};
+use observer::peer_dir::PeerDir;
 use observer::plain;
-use observer::repairs;
-use observer::slots;
 use serde_json::json;
 use tch::Device;
-use trainer::checkpoint::Dtype;
 use trainer::eval::{HeldOut, held_out_loss};
 use trainer::generate::GenerateOptions;
 use trainer::model::Model;
 
 use super::audit::proof;
-use crate::captured::read_graph;
+pub use super::export::{ExportArgs, export};
 use crate::device::fault::catch;
 use crate::device::{ComputeArgs, device_for_generating};
-use crate::learned::with_end_tokens;
-use crate::model_folder::ModelFolder;
 use crate::model_source::{AnyModel, LoadedModel, ModelArgs};
-use crate::peer_files::{ModelVersion, load_model, vocabulary};
-use crate::trainer_config::trainer_of;
+use crate::peer_files::ModelVersion;
 use crate::vocabulary::Vocabulary;
 
 #[derive(Debug, Args)]
@@ -146,177 +135,6 @@ fn generate_on(args: &GenerateArgs, device: Device, echo: &mut Option<&str>, can
     if let Some((written, fingerprints)) = proof {
         eprintln!("{written}, {fingerprints} of them fingerprints");
     }
-    Ok(())
-}
-
-#[derive(Debug, Args)]
-pub struct ExportArgs {
-    #[command(flatten)]
-    pub source: ModelArgs,
-    /// The folder to write, new or empty.
-    pub out: PathBuf,
-    /// Write numbers of this type [default: as in the files of --model, and f32 for a peer's model].
-    #[arg(long, value_name = "TYPE", value_parser = ["f32", "bf16"])]
-    pub precision: Option<String>,
-    /// Write only the adapters of a run with LoRA, as a folder that `peft` loads.
-    #[arg(long, conflicts_with_all = ["model", "precision"])]
-    pub adapters: bool,
-}
-
-/// Writes config.json, model.safetensors, generation_config.json and, if the vocabulary is known, tokenizer.json. Adds
-/// the list of contributors if the model is a run's own.
-pub fn export(args: &ExportArgs) -> Result<()> {
-    must_be_new(&args.out, "OUT")?;
-    if args.adapters {
-        return export_adapters(&slots::find(&args.source.dir)?, &args.out);
-    }
-    let any = AnyModel::unread(&args.source)?;
-    let loaded = &any.loaded;
-    let dtype = match args.precision.as_deref() {
-        None => loaded.dtype,
-        Some("bf16") => Dtype::Bf16,
-        Some(_) => Dtype::F32,
-    };
-    any.export(dtype, &args.out)?;
-    let which = match loaded.version {
-        Some(version) => {
-            let dir = slots::find(&args.source.dir)?;
-            format!("The model of round {}", shown_round(dir.path(), version.round))
-        }
-        None => "The model".to_owned(),
-    };
-    println!(
-        "{which} ({} parameters) is in {}.",
-        thousands(
-            any.graph()
-                .filter(|graph| graph.is_published())
-                .map_or(any.layout().total, |graph| graph.weight_count()) as u64
-        ),
-        args.out.display()
-    );
-    if let Vocabulary::None(why) = &loaded.vocabulary {
-        println!("It has no tokenizer.json: {why}");
-    }
-    let Some(version) = loaded.version else { return Ok(()) };
-    let dir = slots::find(&args.source.dir)?;
-    tell_of_repairs(&dir);
-    tell_of_better_model(&dir);
-    write_contributors(&dir, Round(version.round), &args.out)
-}
-
-fn tell_of_repairs(dir: &PeerDir) {
-    if let Some(repairs) = repairs::of_peer(dir.path()) {
-        println!("{repairs}");
-    }
-}
-
-/// Says so if the peer has measured a clearly lower loss in an earlier round.
-fn tell_of_better_model(dir: &PeerDir) {
-    let losses = HeldOutLosses::read(dir.path());
-    let Some((course, best)) = losses
-        .as_ref()
-        .and_then(HeldOutLosses::main)
-        .and_then(|course| Some((course, course.better()?)))
-    else {
-        return;
-    };
-    let kept = dir.path().join("kept/best");
-    let remedy = match kept.is_dir() {
-        true => format!(
-            "The best one that this peer has kept is in {}; give that as --model.",
-            quoted(&kept)
-        ),
-        false => {
-            "Another run could have fewer tokens or a lower rate, and --keep-best keeps its best model.".to_owned()
-        }
-    };
-    println!(
-        "An earlier model was better: the held-out loss was {best}, and is {}. {remedy}",
-        course.latest
-    );
-}
-
-fn export_adapters(dir: &PeerDir, out: &Path) -> Result<()> {
-    let run = dir.run_config()?;
-    let (config, training) = trainer_of(&run)?;
-    let graph = config.outline().map(|outline| read_graph(dir, outline)).transpose()?;
-    let Some(lora) = training.lora.or(graph.as_ref().and_then(|graph| graph.lora())) else {
-        return Err(usage(match graph {
-            Some(_) => {
-                "--adapters: Murmur has added none to this run's model; leave the option out to get all its tensors"
-            }
-            None => "--adapters: this run trains the whole model, so it has none; leave the option out",
-        }));
-    };
-    let (agreed, ModelVersion { round, .. }) = load_model(dir, &config.agreed_layout(&training))?;
-    let params = config.trained_layout(&training).total;
-    let vocabulary = with_end_tokens(dir, &vocabulary(dir, &run)?)?;
-    let folder = ModelFolder {
-        path: out,
-        vocabulary: Some(&vocabulary),
-    };
-    match &graph {
-        Some(graph) => folder.write_adapters_of_graph(dir, graph, &agreed[..params])?,
-        None => folder.write_adapters(dir, &config.shape(), lora, &agreed[..params])?,
-    }
-    println!(
-        "The adapters of round {} ({} parameters) are in {}.",
-        shown_round(dir.path(), round),
-        thousands(params as u64),
-        out.display()
-    );
-    tell_of_repairs(dir);
-    tell_of_better_model(dir);
-    write_contributors(dir, Round(round), out)
-}
-
-/// Writes `contributors.csv`, which lists the members with points after `round`, and a model card (`README.md`) that
-/// links to this list. Writes only the card if nobody has points.
-fn write_contributors(dir: &PeerDir, round: Round, folder: &Path) -> Result<()> {
-    let (counted, mut ledger) = match ledger::balances_after(dir, Some(round)) {
-        Ok(balances) => balances,
-        Err(error) => {
-            println!("It has no contributors.csv: {}", describe(&error));
-            return Ok(());
-        }
-    };
-    let carried = Carried::of(dir).map(|(_, carried)| carried.credit(&mut ledger));
-    let earlier = carried.map_or("", |()| ", and their final points in the runs that this one continues");
-    // Provisional points count, too: it takes many rounds until the first points are final.
-    let shares = payout::shares(&ledger, |account| account.provisional_points() + account.vested);
-    let name = match dir.protocol_8() {
-        Some(settings) => settings.name,
-        None => dir.run_config()?.name,
-    };
-    let (name, round) = (plain::markdown(&name), shown_round(dir.path(), round.0));
-    let when = after_round(dir.path(), counted);
-    let mut card = format!(
-        "# {name}\n\n\
-        This is the model of the run \"{name}\" after round {round}. Its members trained it together with Murmur.\n"
-    );
-    if let Some(repairs) = repairs::of_peer(dir.path()) {
-        // In an indented block, no value of an amendment can act as markup.
-        card += &format!("\n    {}\n", repairs.replace(char::is_control, " "));
-    }
-    if !shares.is_empty() {
-        write_whole(
-            &folder.join("contributors.csv"),
-            payout::to_csv(counted, &shares)?.as_bytes(),
-        )?;
-        println!("README.md and contributors.csv say who built it, with payout addresses.");
-        card += &format!(
-            "\n[contributors.csv](contributors.csv) says who built it: each member's points, its share of all points, and its \
-            payout address. It counts all points that the members held {when}, final or not{earlier}. One point stands for \
-            a billion operations of training.\n"
-        );
-    }
-    if let Some(losses) = HeldOutLosses::read(dir.path()) {
-        card += "\nThe exporting member measured this loss, in nats per token, on a sample of text that the run did not train on:\n\n";
-        for (set, course) in &losses.sets {
-            card += &format!("- Text {}: {course}.\n", plain::markdown(set));
-        }
-    }
-    write_whole(&folder.join("README.md"), card.as_bytes())?;
     Ok(())
 }
 

@@ -123,6 +123,9 @@ pub fn prepare(args: &SwarmArgs, progress: &Progress) -> Result<Swarm> {
     )?;
     let mut config = data::prepare_sets(&plan, &prepared, config)?;
     crate::learned::store_origin(&plan, None, &mut config)?;
+    for dir in &dirs {
+        crate::base_model::BaseModel::install(&plan, None, dir, &mut config)?;
+    }
     let known = addresses(keys.iter().map(|keys| keys.id()))?;
     let kinds = args
         .cheat

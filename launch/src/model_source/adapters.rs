@@ -11,6 +11,7 @@ use trainer::checkpoint::adapters::{Peft, has_only_adapters};
 use trainer::model::Layout;
 
 use super::AnyModel;
+use crate::base_model::{BaseModel, Place, keeper_of};
 use crate::captured::read_graph;
 use crate::hub::{is_model_file, on_disk};
 use crate::start_model::StartModel;
@@ -25,24 +26,28 @@ use crate::{capturing, learned};
 /// The model is not found, or the adapters do not fit it (exit code 2).
 pub(super) fn open(folder: &Path, dir: &DirArg) -> Result<AnyModel> {
     let refused = |error: ImportError| usage(format!("--model: {error}"));
-    let (peft, absolute) = (Peft::open(folder).map_err(refused)?, folder.canonicalize()?);
-    let kept = absolute.parent().filter(|parent| parent.ends_with("kept"));
-    let keeper = kept.and_then(Path::parent).map(PeerDir::new);
-    let mut any = match (
-        keeper.filter(|keeper| keeper.run_file().exists()),
-        named_model(&peft),
-        &dir.dir,
-    ) {
+    let peft = Peft::open(folder).map_err(refused)?;
+    // The peer may have got the model from other peers, and have no way to the Hub.
+    let starts_from_named = |peer: &PeerDir| {
+        let start = BaseModel::of_peer(peer).start_on_hub();
+        start.is_some() && start == peft.base.clone().zip(peft.revision.clone())
+    };
+    let given = dir.dir.as_ref().and_then(|dir| PeerDir::find(Some(dir)).ok());
+    let keeper = keeper_of(folder).or(given.filter(starts_from_named));
+    let mut any = match (keeper, named_model(&peft), &dir.dir) {
         _ if !has_only_adapters(folder) => match capturing::is_needed(folder, true) {
             true => AnyModel::captured(folder, Some(peft.lora))?,
             false => AnyModel::decoder_at(folder, "--model")?,
         },
-        (Some(keeper), ..) => start_of(&keeper)?,
+        (Some(keeper), ..) => start_of(&keeper)?.found_in(Place::Run(keeper)),
         (None, Some(named), _) => match on_disk(&named, is_model_file, "the model of these adapters")? {
             path if capturing::is_needed(&path, true) => AnyModel::captured(&path, Some(peft.lora))?,
             path => AnyModel::unread_at(&path, "the model of these adapters")?,
         },
-        (None, None, Some(dir)) => start_of(&PeerDir::find(Some(dir))?)?,
+        (None, None, Some(dir)) => {
+            let peer = PeerDir::find(Some(dir))?;
+            start_of(&peer)?.found_in(Place::Run(peer))
+        }
         (None, None, None) => {
             let named = peft.base.as_ref().map(|base| format!(" ({base:?})"));
             return Err(usage(format!(
@@ -64,7 +69,7 @@ pub(super) fn open(folder: &Path, dir: &DirArg) -> Result<AnyModel> {
     if folder.join("tokenizer.json").exists() {
         any.loaded.vocabulary = Vocabulary::of_path(folder);
     }
-    Ok(any)
+    Ok(any.found_in(Place::Path(folder.to_owned())))
 }
 
 /// Returns the folder or the address of the model that adapters name.

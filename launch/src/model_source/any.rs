@@ -24,6 +24,7 @@ use trainer::graph::Graph;
 use trainer::model::{Layout, Model, merge_adapters};
 
 use super::{IS_CAPTURED, LoadedModel, ModelArgs};
+use crate::base_model::{BaseModel, Place};
 use crate::captured::{for_inference, read_graph};
 use crate::capturing::{self, Shape};
 use crate::device::model_for_inference;
@@ -42,6 +43,8 @@ pub(crate) struct AnyModel {
     origin: Origin,
     /// The files that hold the parameters, while `loaded.params` is still empty.
     unread: Option<Unread>,
+    /// The places from which the model was put together.
+    places: Vec<Place>,
 }
 
 struct Unread {
@@ -69,7 +72,22 @@ impl AnyModel {
             graph: None,
             unread: None,
             origin,
+            places: Vec::new(),
         }
+    }
+
+    pub(super) fn found_in(mut self, place: Place) -> Self {
+        self.places.push(place);
+        self
+    }
+
+    /// Returns the published model from which this one descends, as the first of its places that knows one describes it.
+    pub fn base_model(&self) -> BaseModel {
+        let mut described = self.places.iter().map(|place| match place {
+            Place::Run(dir) => BaseModel::of_peer(dir),
+            Place::Path(path) => BaseModel::of_path(path),
+        });
+        described.find(|base| !base.is_empty()).unwrap_or_default()
     }
 
     /// See [`LoadedModel::open`].
@@ -88,14 +106,19 @@ impl AnyModel {
                 }
                 path => Self::unread_at(&path, "--model"),
             },
-            None => Self::unread_in_dir(&slots::find(&args.dir)?),
+            None => {
+                let dir = slots::find(&args.dir)?;
+                Ok(Self::unread_in_dir(&dir)?.found_in(Place::Run(dir)))
+            }
         }
     }
 
     /// Captures a published model, with room for adapters of this size.
     pub(super) fn captured(source: &Path, lora: Option<LoraConfig>) -> Result<Self> {
         let folder = capturing::captured(source, Shape::for_reading(source, lora), false);
-        Self::of_path(&folder.map_err(|error| usage(format!("--model: {error}")))?, "--model")
+        let mut model = Self::of_path(&folder.map_err(|error| usage(format!("--model: {error}")))?, "--model")?;
+        model.places = vec![Place::Path(source.to_owned())];
+        Ok(model)
     }
 
     /// Does the same as [`Self::open`], but refuses a graph if the result is to be proven.
@@ -144,7 +167,8 @@ impl AnyModel {
         let refused = |error| usage(format!("{option}: {error}"));
         let graph = import_graph(path).map_err(refused)?;
         let params = import_parameters(path, &graph).map_err(refused)?;
-        Ok(Self::of_graph(Arc::new(graph), params, Vocabulary::of_path(path)))
+        let model = Self::of_graph(Arc::new(graph), params, Vocabulary::of_path(path));
+        Ok(model.found_in(Place::Path(path.to_owned())))
     }
 
     /// Opens a peer's current decoder. With adapters, it stays unread.
@@ -200,12 +224,8 @@ impl AnyModel {
                 stored.config.max_seq_len
             );
         }
-        Ok(Self::of_stored(
-            stored,
-            option,
-            Vocabulary::of_path(path),
-            Origin::of_path(path),
-        ))
+        let model = Self::of_stored(stored, option, Vocabulary::of_path(path), Origin::of_path(path));
+        Ok(model.found_in(Place::Path(path.to_owned())))
     }
 
     pub(super) fn of_stored(model: StoredModel, option: &str, vocabulary: Vocabulary, origin: Origin) -> Self {

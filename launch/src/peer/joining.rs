@@ -2,6 +2,7 @@
 
 pub(crate) mod admission;
 pub(crate) mod arrival;
+mod base_files;
 pub(super) mod download;
 pub(super) mod first_join;
 mod frozen;

@@ -1,12 +1,10 @@
 """Murmur, transformers and llama.cpp write the same text with an exported model, and stop at the same token.
 
-MURMUR_BINARY names the program. llama.cpp's `llama-simple` and `convert_hf_to_gguf.py` must be on the PATH."""
+MURMUR_BINARY names the program. llama.cpp's `llama-simple` must be on the PATH."""
 
 import json
 import os
-import shutil
 import subprocess
-import sys
 import tempfile
 import unittest
 from pathlib import Path
@@ -55,8 +53,8 @@ class Exports(unittest.TestCase):
         theirs = AutoModelForCausalLM.from_pretrained(name).generate(prompt, do_sample=False, max_new_tokens=20)
         self.assertEqual(theirs[0, prompt.shape[1] :].tolist(), ours["ids"])
 
-        run(sys.executable, shutil.which("convert_hf_to_gguf.py"), name, "--outtype", "f32", "--outfile", "model.gguf")
-        self.assertEqual(run("llama-simple", "-m", "model.gguf", "-n", "20", PROMPT).strip(), PROMPT + rest)
+        run(MURMUR, "export", "--dir", f"{name}.run", f"{name}-gguf", "--gguf")
+        self.assertEqual(run("llama-simple", "-m", f"{name}-gguf/model.gguf", "-n", "20", PROMPT).strip(), PROMPT + rest)
         print(name, ours["ids"], repr(rest))
         return prompt, theirs
 

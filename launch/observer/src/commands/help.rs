@@ -42,7 +42,7 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
     ("Use the model", &[
         ("generate", "Continues a text with a peer's model, or with one from elsewhere."),
         ("eval", "Measures how well a model predicts text.\n\nWithout a text, it reads the text that the run keeps for evaluation. With --tasks, it answers multiple-choice questions."),
-        ("export", "Writes a model as a Hugging Face folder, which `transformers` can load."),
+        ("export", "Writes a model as a Hugging Face folder for `transformers`, or as a GGUF file for llama.cpp and Ollama."),
     ]),
     ("Check work, pay and get paid", &[
         ("ledger", "Shows every member's points, or checks all records of the run."),

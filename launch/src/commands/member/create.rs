@@ -16,6 +16,7 @@ use observer::peer_dir::{OwnSettings, PeerDir, UNFINISHED};
 
 use super::inputs::compare_text;
 use super::successor::Source;
+use crate::base_model::BaseModel;
 use crate::commands::data;
 use crate::forecast::Expected;
 use crate::forecast::text::{MOST_EPOCHS, cost_in_words};
@@ -27,13 +28,14 @@ use crate::run_file::{PlannedSets, RunPlan, Text};
 use crate::start_model::frozen::Frozen;
 
 /// Files and folders of a new peer, besides `run.toml`.
-const PARTS: [&str; 8] = [
+const PARTS: [&str; 9] = [
     "data",
     "key",
     "peer.toml",
     "start.graph",
     "start.safetensors",
     crate::start_model::FOLDER,
+    crate::base_model::FOLDER,
     crate::hub::ORIGIN,
     carried::FILE,
 ];
@@ -259,7 +261,9 @@ fn fill(
     if source.is_none() {
         Frozen::install(plan, dir, &mut config)?;
     }
-    learned::store_origin(plan, source.map(|source| &source.dir), &mut config)?;
+    let predecessor = source.map(|source| &source.dir);
+    learned::store_origin(plan, predecessor, &mut config)?;
+    BaseModel::install(plan, predecessor, dir, &mut config)?;
     if let Some(start) = start {
         start.list_in(&mut config)?;
         if plan.training.lora.is_some() {

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use super::records::{fetch_chain, note_followed};
 use super::start::Fetch;
 use super::{admission, arrival, limits, network};
+use crate::base_model::BaseModel;
 use crate::captured::must_have_sandbox;
 use crate::peer::lifecycle::directory::{OpenPeer, complete_follow};
 use crate::peer::lifecycle::machine::Machine;
@@ -140,6 +141,7 @@ async fn fetch_all(
     }
     network::fetch_graph(net, dir, config, &peers, progress).await?;
     network::fetch_carried(net, dir, config, &peers).await?;
+    super::base_files::fetch(net, &BaseModel::of_run(dir, config), &peers, progress).await?;
     if let Some(fetch) = &fetch {
         // Only the records tell which other new peers may fetch from this one.
         let admit_others = async {

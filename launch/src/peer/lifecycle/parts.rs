@@ -314,6 +314,7 @@ fn shared_files(dir: &PeerDir, context: &RunContext) -> Vec<PathBuf> {
         .chain(lists)
         .chain(vocabulary)
         .chain(start)
+        .chain(crate::base_model::BaseModel::of_run(dir, &context.config).paths())
         .chain(Some(crate::start_model::frozen::skeleton_path(dir)).filter(|path| path.exists()))
         .chain(context.graph().map(|_| dir.start_graph()))
         .chain(observer::carried::Carried::of(dir).map(|_| observer::carried::Carried::path(dir)))

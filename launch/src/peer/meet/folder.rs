@@ -162,8 +162,10 @@ impl Folder {
 /// blocks and the model are left out, and the peer fetches what it needs.
 pub fn link_files(from: &PeerDir, to: &PeerDir) -> Result<()> {
     let _ = fs::hard_link(from.start_model(), to.start_model());
-    if start_model::folder(from).is_dir() {
-        let _ = link_folder(&start_model::folder(from), &start_model::folder(to));
+    for name in [start_model::FOLDER, crate::base_model::FOLDER] {
+        if from.path().join(name).is_dir() {
+            let _ = link_folder(&from.path().join(name), &to.path().join(name));
+        }
     }
     link_folder(&from.data(), &to.data()).with_context(|| format!("cannot write to {}", to.data().display()))?;
     // The run file of a successor run cannot be read without the vocabulary and the graph.

@@ -3,6 +3,7 @@
 use std::fs;
 use std::process::Command;
 
+use datasets::source::card_value;
 use serde_json::{Value, json};
 use trainer::checkpoint::export_hf;
 use trainer::config::ModelConfig;
@@ -89,6 +90,8 @@ fn exports_keep_all_chat_templates_and_adapters_name_their_model_on_the_hub() {
     let more = [
         (template, "{{ tools }}"),
         ("generation_config.json", r#"{"eos_token_id": 10}"#),
+        ("README.md", "---\nlicense:\n- llama3.2\n---\n"),
+        ("NOTICE", "Pass it on."),
     ];
     hub.state()
         .files
@@ -123,11 +126,35 @@ fn exports_keep_all_chat_templates_and_adapters_name_their_model_on_the_hub() {
     for folder in ["out", "whole"] {
         assert_eq!(fs::read(home.join(folder).join(template)).unwrap(), b"{{ tools }}");
     }
+    let said = succeeds(hub.murmur(home, &["export", "--dir", "peer", "chat", "--gguf"]));
+    assert!(
+        String::from_utf8(said)
+            .unwrap()
+            .contains("-f chat/Modelfile\n  ollama run murmur-")
+    );
+    for (folder, library) in [("out", "peft"), ("whole", "transformers"), ("chat", "gguf")] {
+        assert_eq!(fs::read(home.join(folder).join("NOTICE")).unwrap(), b"Pass it on.");
+        let card = fs::read_to_string(home.join(folder).join("README.md")).unwrap();
+        let metadata = ["library_name", "base_model", "license"].map(|key| card_value(&card, key).unwrap());
+        assert_eq!(metadata, [library, "a/b", "llama3.2"]);
+        assert!(card.contains("LoRA of rank 2") && card.contains(COMMIT), "{card}");
+    }
+    fs::remove_file(home.join("peer/base/NOTICE")).unwrap();
+    let said = succeeds(hub.murmur(home, &["export", "--dir", "peer", "lacking"]));
+    assert!(
+        String::from_utf8(said)
+            .unwrap()
+            .contains("lacks the base model's NOTICE")
+    );
     let config: Value = serde_json::from_slice(&fs::read(home.join("out/adapter_config.json")).unwrap()).unwrap();
     assert_eq!(
         (&config["base_model_name_or_path"], &config["revision"]),
         (&json!("a/b"), &json!(COMMIT))
     );
+
+    let asked = hub.asked("");
+    succeeds(hub.murmur(home, &["export", "--model", "out", "--dir", "peer", "merged"]));
+    assert_eq!(hub.asked(""), asked, "the peer has the model that the adapters name");
 
     let (other, both) = (tempfile::tempdir().unwrap(), server());
     for name in ["adapter_config.json", "adapter_model.safetensors"] {

@@ -66,6 +66,7 @@ fn publish(folder: &Path, family: Family, dtype: Dtype) {
     }
     let index = json!({"weight_map": index}).to_string();
     fs::write(folder.join("model.safetensors.index.json"), index).unwrap();
+    fs::write(folder.join("notice"), "Pass it on.").unwrap();
 }
 
 fn files_in(folder: &Path) -> Vec<(String, Vec<u8>)> {
@@ -115,6 +116,7 @@ impl Run<'_> {
         published.retain(|(name, _)| SHARDS.contains(&name.as_str()));
         assert!(files_in(&dir.join("start")) == published, "{}", said(self.home, name));
         assert!(!dir.join("start.safetensors").exists());
+        assert_eq!(fs::read(dir.join("base/notice")).unwrap(), b"Pass it on.");
         peer
     }
 
