@@ -111,5 +111,9 @@ pub fn run(args: &DemoArgs) -> Result<()> {
         false => "  murmur demo --open          Strangers get into a public run, and cheats among them do not last.",
     });
     progress.line("  murmur new small            Starts a run of your own, and prints a ticket for your friends.");
+    progress.line(&format!(
+        "To export the demo's model for Ollama: murmur export --dir {} model --gguf",
+        observer::output::quoted(&report.with_model)
+    ));
     Ok(())
 }

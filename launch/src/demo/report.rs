@@ -60,6 +60,9 @@ pub struct Report {
     accused_honest: Option<BTreeSet<PeerId>>,
     /// Everything that the demo should have shown and did not.
     pub faults: Vec<String>,
+    /// The directory of a peer that has the last model.
+    #[serde(skip)]
+    pub(super) with_model: std::path::PathBuf,
 }
 
 #[derive(Debug, Serialize)]
@@ -147,6 +150,7 @@ pub fn report(args: &ScriptArgs, swarm: &Swarm, progress: &Progress) -> Result<R
         payout,
         plot: plot.to_string_lossy().into_owned(),
         dir: swarm.folder.to_string_lossy().into_owned(),
+        with_model: source.dir.path().to_owned(),
         sample,
         caught: cheats.is_some().then(|| {
             proven

@@ -50,6 +50,11 @@ pub fn tell(peer: &PeerDir, invocation: &Invocation, outcome: Result<()>) -> Res
         false => "\"Once upon a time\"",
     };
     progress.line(&format!("To try the model: murmur generate --dir {dir} {prompt}"));
+    let is_captured = peer.start_graph().exists();
+    progress.line(&match is_captured {
+        true => format!("To export it: murmur export --dir {dir} model"),
+        false => format!("To export it for Ollama: murmur export --dir {dir} model --gguf"),
+    });
     Ok(())
 }
 
