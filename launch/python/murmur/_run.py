@@ -399,10 +399,12 @@ class Run:
         return json.loads(_call(command, "--json", "--dir", str(self._own_dir()), *_words(options, command), *texts))
 
     def export(self, out: AnyPath, **options: Unpack[Export]) -> Path:
-        """Writes the last saved model as a Hugging Face folder: `murmur export`."""
+        """Writes the last saved model as a Hugging Face folder, or with `gguf=True` for llama.cpp and Ollama: `murmur export`."""
         folder = _path(out)
         self._warn_of_deviations()
-        _call("export", "--dir", str(self._own_dir()), *_words(options, "export"), "--", str(folder))
+        # An export to GGUF warns of each way in which a client differs from training.
+        is_heard = bool(options.get("gguf"))
+        _call("export", "--dir", str(self._own_dir()), *_words(options, "export"), "--", str(folder), is_heard=is_heard)
         return folder
 
     def load(self, **options: Any) -> tuple[Any, Any]:

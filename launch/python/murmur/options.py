@@ -142,6 +142,7 @@ class Generate(_Inference, total=False):
 
 class Export(Common, total=False):
     adapters: bool | None
+    gguf: bool | None
     model: AnyPath | None
     precision: Word
 

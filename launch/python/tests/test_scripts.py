@@ -188,7 +188,8 @@ class Experiment(unittest.TestCase):
         self.assertEqual(column(run, "model_tokens"), [512, 1024, 1536, 2048])
         self.assertGreater(column(run, "round")[0], run.repairs()[-1]["round"])
         with self.assertWarns(murmur.Repaired):
-            card = murmur.open(run).export("exported") / "README.md"
+            card = murmur.open(run).export("exported", gguf=True) / "README.md"
+        self.assertTrue(card.with_name("model.gguf").exists())
         for text in [card.read_text(), Path("repaired.log").read_text(), run.status()["ended"]["repairs"]]:
             self.assertRegex(text, "Self-repair has changed this run.* from 0.2 to 0.1")
         unmarked = {kept.name for kept in Path("repaired/kept").iterdir() if not (kept / "DISCARDED").exists()}
