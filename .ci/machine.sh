@@ -25,6 +25,8 @@ obstacle() {
     "needs mount") can_mount || echo "needs root and the right to mount a file system" ;;
     "needs bindfs") can_bindfs || echo "needs root, /dev/fuse and bindfs; apt install bindfs" ;;
     "needs browser") has_browser || echo "needs chromedriver, and axe.min.js in MURMUR_AXE; .ci/run installs both" ;;
+    "needs llama.cpp") has llama-server && has llama-tokenize || echo "needs llama-server and llama-tokenize; .ci/run installs them" ;;
+    "needs ollama") has ollama || echo "needs ollama; launch/murmur nightly installs it" ;;
     "needs pypi") reaches_pypi || echo "pip cannot reach its package index" ;;
     "needs release") [[ -d "${MURMUR_RELEASES:-}" ]] || echo "needs a folder with protocol-N/murmur in MURMUR_RELEASES; launch/murmur nightly builds it" ;;
     "needs cuda libraries") [[ -e "${MURMUR_CUDA_LIBRARIES:+${MURMUR_CUDA_LIBRARIES##*:}/libcuda.so.1}" ]] ||

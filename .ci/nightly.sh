@@ -59,6 +59,12 @@ compare_with_peers() (
     --with "torch==$TORCH_VERSION,transformers==5.27.1,peft==0.22.0,lm-eval==0.4.13,sentencepiece" python "$root/launch/tests/peers/$1"
 )
 
+# fetch_client NAME: installs conda-forge's build of llama.cpp or Ollama, unless it is there.
+fetch_client() (
+  has micromamba || cannot_run "needs micromamba, to install $1"
+  [[ -d "$cache/ci/$1/bin" ]] || micromamba create --quiet -y -p "$cache/ci/$1" -c conda-forge "$1=*=cpu*"
+)
+
 # fetch_cuda FOLDER: installs PyTorch with its libraries for GPUs, and the library of NVIDIA's driver. Neither needs a card.
 fetch_cuda() (
   has micromamba || cannot_run "needs micromamba, to install the library of NVIDIA's driver"
@@ -102,6 +108,9 @@ nightly_tests() {
   export MURMUR_CUDA_LIBRARIES="$cache/cuda/torch/lib:$cache/cuda/driver/cuda-compat"
   step "libraries of CUDA" fetch_cuda "$cache/cuda"
   step "hollow GPU" try_hollow_gpu
+  PATH="$PATH:$cache/ci/llama.cpp/bin:$cache/ci/ollama/bin"
+  step llama.cpp fetch_client llama.cpp
+  step Ollama fetch_client ollama
   # These are the tests that the gate names as too long. `rust_tests` prints them as one step, named "tests".
   if is_wanted tests; then rust_tests long; fi
   numeric_tests "numeric tests" "package(trainer) + package(gradient-verify)"
@@ -132,7 +141,7 @@ nightly_tests() {
   for version in "${CAPTURING_TORCH[@]}"; do step "capturing with PyTorch $version" capture_with "$version"; done
   step aarch64-peers for_aarch64 qemu-aarch64-static "$root/launch/lab/python/aarch64.py"
   step aarch64-sandbox for_aarch64 qemu-system-aarch64 "$root/launch/tests/aarch64/sandbox.sh"
-  step "exports in transformers and llama.cpp" compare_with_peers test_exports.py llama-simple convert_hf_to_gguf.py
+  step "exports in transformers and llama.cpp" compare_with_peers test_exports.py llama-simple
   step "popular models, from init to export" compare_with_peers test_families.py
   step "scores of lm-evaluation-harness" compare_with_peers test_harness.py
 }
