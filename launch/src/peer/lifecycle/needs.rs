@@ -4,6 +4,7 @@ use coordinatorless::config::RunConfig;
 use coordinatorless::internal::{Deciders, Rules};
 use coordinatorless::node::NodeStatus;
 use coordinatorless::types::PeerId;
+use observer::names::label;
 use observer::output::{count, thousands};
 
 use super::invocation::Mode;
@@ -42,6 +43,21 @@ pub fn warn(shared: &Shared<'_>, last: &NodeStatus) {
             "this peer keeps the run's votes, because no other member could take them. The others wait until it runs again{advice}"
         );
     }
+    if let Some(id) = caretaker(last, config).filter(|id| *id != me) {
+        tracing::warn!(
+            "the serving peer {} keeps the run's votes, and signs its payouts. Training waits while that peer is offline, so keep it running, and keep its directory",
+            label(id, None)
+        );
+    }
+}
+
+/// Returns the serving peer that has the votes, if no worker has any.
+fn caretaker(last: &NodeStatus, config: &RunConfig) -> Option<PeerId> {
+    let chain = &last.chain;
+    let [(id, _)] = chain.agreed.weights[..] else {
+        return None;
+    };
+    (chain.agreed.tokens > 0 && chain.has_nominal_votes(config)).then_some(id)
 }
 
 /// Whether the member `me` has the last votes of a run that has other members, or has had other workers.
