@@ -166,10 +166,10 @@ settings! {
         /// `training.max_inner_steps`.
         pub max_quota: u64 = 64, within 1..=MAX_STEPS, fix "choose such a value, or fewer training.max_inner_steps",
             chosen "`max_inner_steps`", amended Followed;
-        /// A member's work adds to its voting weight after this many rounds.
+        /// A member's work adds to its votes after this many rounds.
         // Weight counts the tokens that the member trained on (R5).
         pub weight_delay: u64 = 4, within 1..=1 << 16;
-        /// A member's voting weight comes from its work in this many rounds. Older work gives votes only by anchoring.
+        /// A member's votes come from its work in this many rounds. Older work gives votes only by anchoring.
         pub weight_window: u64 = 16, within 1..=1 << 16;
         /// The others remove a member that they have not heard for this many rounds. It may join again.
         // See eviction (R15).
@@ -271,7 +271,7 @@ settings! {
         /// An auditor that proves its audit earns this many thousandths of what it would earn for the same work as a
         /// member.
         pub audit_bounty_permille: u64 = 1000, within 0..=10_000;
-        /// Once in this many rounds, the voters sign a statement of all final points, by which a sponsor's contract
+        /// Once in this many rounds, the signers sign a statement of all final points, by which a sponsor's contract
         /// pays.
         // They sign it `finality_rounds` later (`chain::statements`).
         pub statement_rounds: u64 = 60, within 1..=1 << 20, chosen "3600 / `collect_secs`";

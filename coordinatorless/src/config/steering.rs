@@ -31,7 +31,7 @@ settings! {
         /// Whether nobody trains.
         pub paused: bool = false, since 16, amended Followed, acts always;
         /// Members that the others have removed.
-        /// They keep their points.
+        /// They keep their points, except for work that still awaits a late audit.
         pub barred: Vec<PeerId> = Vec::new(), since 16, amended ByHand, acts always;
         /// Keys that may invite guests.
         /// Anybody may join if there are none.

@@ -16,7 +16,7 @@
 //!
 //! A hand-over pays like any statement. So hand-overs delay nobody's pay, however often they replace the open statement.
 //!
-//! **Limits.** A founder cannot hand over until others have more than a fifth of the weight. If the branch of a
+//! **Limits.** A founder cannot hand over until others have more than a fifth of the weight, or a caretaker is there. If the branch of a
 //! hand-over loses, a contract that took it may be stuck. That contract has also paid for lost work if `vesting_rounds`
 //! is below `finality_rounds`.
 

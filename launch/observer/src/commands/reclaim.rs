@@ -21,7 +21,7 @@ pub struct ReclaimArgs {
     /// The member that continues the run, by the first digits of its id. All must name the same one.
     #[arg(long, value_name = "ID", required_unless_present = "give_up")]
     member: Option<String>,
-    /// Accept instead that the others have dropped this member from the electorate. It keeps its points.
+    /// Accept instead that the others have dropped this member from the electorate. It keeps its points, except for work that still awaits a late audit.
     #[arg(long, conflicts_with = "member")]
     give_up: bool,
     #[command(flatten)]
