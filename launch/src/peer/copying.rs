@@ -16,6 +16,8 @@ use super::data::text::CENSUS_TIME;
 
 /// The most serving peers that a census asks. Anybody can claim to be one, so those that came first count.
 const MAX_SERVERS: usize = 2;
+/// A server takes its first census after this time, and doubles the pause from there. The founder may be about to leave.
+const FIRST_PAUSE: Duration = Duration::from_millis(50);
 
 fn servers(lobby: &Lobby) -> Vec<PeerId> {
     let serving = lobby
@@ -36,9 +38,12 @@ fn further_sets(context: &RunContext) -> Vec<(String, Option<Arc<Set>>)> {
 /// Copies this peer's share of each text, or with `takes_all` every block, until the task is aborted.
 pub async fn run(context: Arc<RunContext>, net: Net, lobby: Lobby, takes_all: bool) {
     let mut is_done = true;
+    let mut longest_pause = if takes_all { FIRST_PAUSE } else { Duration::MAX };
     loop {
         if std::mem::replace(&mut is_done, true) {
-            tokio::time::sleep(CENSUS_TIME * net.members().len().max(1) as u32).await;
+            let pause = CENSUS_TIME * net.members().len().max(1) as u32;
+            tokio::time::sleep(pause.min(longest_pause)).await;
+            longest_pause = longest_pause.saturating_mul(2);
         }
         let sets: Vec<_> = further_sets(&context).into_iter().filter_map(|(_, set)| set).collect();
         let texts: Vec<_> = sets.iter().map(|set| &set.text).chain([&context.text]).collect();

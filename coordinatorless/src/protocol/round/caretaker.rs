@@ -20,6 +20,15 @@ pub(super) fn candidate(ctx: &Context, peers: &Peers, leavers: &[PeerId]) -> Opt
     staying.min_by_key(|id| (ctx.chain.member(id).map(|member| member.joined), *id))
 }
 
+/// Whether this peer has the last votes, and a living member may turn out to serve. Only a heartbeat of this round tells, and
+/// short rounds can outrun them all.
+pub(super) fn may_appear(ctx: &Context, peers: &Peers) -> bool {
+    let (chain, me) = (&ctx.chain, ctx.me());
+    let is_current = |id: &PeerId| peers.heartbeat(id).is_some_and(|one| one.slot == ctx.slot());
+    let is_unknown = |id: PeerId| id != me && peers.is_here(ctx, &id) && !is_current(&id);
+    chain.allows_caretaker(&ctx.config) && chain.holds_last_votes(&ctx.config, &me) && chain.active().any(is_unknown)
+}
+
 /// Returns the entry that names a caretaker, if a record with these changes of `membership` needs one.
 pub(in crate::protocol) fn entry(ctx: &Context, peers: &Peers, membership: &[Change]) -> Option<Change> {
     let changing: Vec<PeerId> = membership.iter().map(crate::chain::subject).collect();

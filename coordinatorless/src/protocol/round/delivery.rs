@@ -12,8 +12,6 @@ const CHECKED_WITHIN: Micros = 3 * SECOND / 2;
 
 #[derive(Default)]
 pub(super) struct Delivery {
-    /// The time at which this peer began to leave.
-    left_at: Option<Micros>,
     /// The round in progress, if this peer is leaving and has finished its update.
     finished: Option<Round>,
     /// The round whose record has left that update out.
@@ -32,7 +30,6 @@ impl Delivery {
 
     pub fn update(&mut self, ctx: &Context, peers: &Peers, contributions: &Contributions, is_hurried: bool) {
         if ctx.leaving {
-            self.left_at.get_or_insert(ctx.now);
             let own = contributions.commit_of(&ctx.me());
             self.finished = own.filter(|one| one.commit.tokens > 0).map(|one| one.commit.slot.round);
         }
@@ -48,8 +45,7 @@ impl Delivery {
     /// Whether this peer is leaving, and should stay until more of the others hold its update. Summers do not report their
     /// pieces, so in a round that sums by slice it waits for the record.
     pub fn is_pending(&self, ctx: &Context, peers: &Peers, leavers: &[PeerId]) -> bool {
-        let has_time = self.left_at.is_some_and(|at| ctx.now < at + MAX_DELIVERY);
-        if self.finished.is_none() || !has_time || !ctx.rules().delivers_updates() {
+        if self.finished.is_none() || !ctx.rules().delivers_updates() {
             return false;
         }
         let (holding, staying) = holders(ctx, peers, leavers);

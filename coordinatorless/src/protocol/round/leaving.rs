@@ -29,6 +29,8 @@ const EXCHANGE_GRACE: Micros = 6 * SECOND;
 const QUORUM_GRACE: Micros = 5 * SECOND;
 /// A leaver that has passed its votes on stays this long, so that the record reaches its heirs.
 const DELIVERY: Micros = 2 * SECOND;
+/// The last voter stays at most this long to hear whether a member can be its caretaker.
+const CARETAKER_SEARCH: Micros = 5 * SECOND;
 
 /// The most rounds in a row that a peer hurries, if that is at most half of those whose work gives weight. Otherwise liars
 /// could cut every round short by leaving and joining, until the others had no weight.
@@ -48,6 +50,8 @@ pub(in crate::protocol) struct Leaving {
     quorum_at: Option<Micros>,
     /// The last time at which this peer was leaving, and heirs waited for its votes.
     bequeathed_at: Option<Micros>,
+    /// The time at which this peer began to leave.
+    left_at: Option<Micros>,
     delivery: Delivery,
 }
 
@@ -107,6 +111,7 @@ impl Leaving {
         self.hurried_since = is_hurried.then(|| self.hurried_since.unwrap_or(ctx.now));
         self.delivery.update(ctx, peers, contributions, is_hurried);
         if ctx.leaving {
+            self.left_at.get_or_insert(ctx.now);
             // With an electorate, no statement may follow for which this peer would stay.
             let has_heirs =
                 !heirs.is_empty() || (chain.has_electorate() && chain.needs_leavers(config, leavers, is_alive));
@@ -131,7 +136,15 @@ impl Leaving {
 
     /// Whether this peer's leave waits for finished updates, its own or those of a hurried round.
     pub fn awaits_updates(&self, ctx: &Context, peers: &Peers, leavers: &[PeerId]) -> bool {
-        ctx.now < self.delivery.exchanging_until() || self.delivery.is_pending(ctx, peers, leavers)
+        ctx.now < self.delivery.exchanging_until() || self.is_delivering(ctx, peers, leavers)
+    }
+
+    fn is_delivering(&self, ctx: &Context, peers: &Peers, leavers: &[PeerId]) -> bool {
+        self.has_left_within(ctx, MAX_DELIVERY) && self.delivery.is_pending(ctx, peers, leavers)
+    }
+
+    fn has_left_within(&self, ctx: &Context, time: Micros) -> bool {
+        self.left_at.is_some_and(|at| ctx.now < at + time)
     }
 
     /// Returns the round of a finished update that will not count if this peer stops now.
@@ -171,7 +184,8 @@ impl Leaving {
             return true;
         }
         let awaits_caretaker = has_left && caretaker::unconfirmed(ctx).is_some_and(|id| peers.is_here(ctx, &id));
-        if awaits_caretaker || self.delivery.is_pending(ctx, peers, leavers) {
+        let seeks_caretaker = self.has_left_within(ctx, CARETAKER_SEARCH) && caretaker::may_appear(ctx, peers);
+        if awaits_caretaker || seeks_caretaker || self.is_delivering(ctx, peers, leavers) {
             return true;
         }
         let can_decide = self.quorum_at.is_some_and(|at| ctx.now < at + QUORUM_GRACE) && !ctx.is_finished();
