@@ -77,8 +77,8 @@ fn the_public_run_uses_its_lines_unless_the_founder_limits_the_traffic() {
     assert_eq!((both_k, figure(&free, "k")), ([256.0, 2048.0], 256.0));
     assert!(free["warnings"].to_string().contains("more than the limit"), "{free}");
 
-    let limited = planned(&format!("{options} --max-traffic 140GB/week"), "");
-    assert!((15e9..=20e9).contains(&figure(&limited, "daily_traffic")), "{limited}");
+    let limited = planned(&format!("{options} --max-traffic 175GB/week"), "");
+    assert!((20e9..=25e9).contains(&figure(&limited, "daily_traffic")), "{limited}");
     assert!(figure(&limited, "token_factor") > figure(&free, "token_factor"));
     assert!(limited["traffic_limit"]["slowdown"].as_f64() > Some(1.05), "{limited}");
 }
