@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Plays the book's public run in miniature: the run file of `murmur init`, with a tiny model and short rounds.
+"""Plays a public run in miniature: the run file of `murmur init`, with a tiny model and short rounds.
 
 Sixteen real peers of four speeds train an open run in bf16, sum by slice, and stream their text over lossy home lines.
 Two strangers cheat. The run passes if both are banned, the others are paid for their work, and the model is as good as
