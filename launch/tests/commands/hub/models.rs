@@ -130,7 +130,7 @@ fn exports_keep_all_chat_templates_and_adapters_name_their_model_on_the_hub() {
     assert!(
         String::from_utf8(said)
             .unwrap()
-            .contains("-f chat/Modelfile\n  ollama run murmur-")
+            .contains("-f chat/Modelfile\n  ollama run murmur\n")
     );
     for (folder, library) in [("out", "peft"), ("whole", "transformers"), ("chat", "gguf")] {
         assert_eq!(fs::read(home.join(folder).join("NOTICE")).unwrap(), b"Pass it on.");
