@@ -20,6 +20,7 @@ pub(crate) mod open;
 mod state;
 mod steering;
 pub(crate) mod sums;
+pub(crate) mod validators;
 mod violation;
 
 pub use apply::{Draft, subject};

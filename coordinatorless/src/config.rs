@@ -17,6 +17,7 @@ pub mod scale;
 pub mod setting;
 pub mod steering;
 mod typed;
+mod validators;
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;

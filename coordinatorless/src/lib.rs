@@ -67,6 +67,7 @@ pub mod internal {
     pub use crate::chain::late_audits::hold::HeldEnd;
     pub use crate::chain::leaves::{SAMPLED_VERDICT_ROUNDS, sample_size};
     pub use crate::chain::roster::MAX_GATHERED;
+    pub use crate::chain::validators::Validators;
     pub use crate::config::is_public_url;
     pub use crate::config::protocol::Rules;
     pub use crate::protocol::logbook::Logbook;

@@ -92,6 +92,7 @@
 //! | R49 | a veto needs 30% of the weight online; an elector that is left out appeals | `chain::electorate::anchoring`, `appeals` |
 //! | R50 | verdicts, sums and findings about sums count in one history only | `chain::border::binding` |
 //! | R51 | the end is held while much of the model is unverified | `chain::late_audits::hold` |
+//! | R52 | named validators decide, with one vote each | `chain::validators` |
 //! | | speed tests | [`crate::chain::speed_tests`], `speed_tests` |
 //! | | clocks that jump; two processes with one key | [`clock`], `peers` |
 //!

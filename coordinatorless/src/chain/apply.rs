@@ -12,6 +12,7 @@ use super::membership::members::{HAS_LEFT, MEAN_SPEED, Member, MemberStatus};
 use super::money::ledger::Account;
 use super::state::ChainState;
 use super::violation::RuleViolation;
+use crate::chain::validators::Validators;
 use crate::config::RunConfig;
 use crate::notice::Notice;
 use crate::types::*;
@@ -152,6 +153,7 @@ impl ChainState {
             next.enact(config, enactment.amendment.clone());
             next.follow_decision_on_model(config, self, &enactment.amendment);
             next.follow_opening(config);
+            Validators::follow_amendment(&mut next, config, self);
             // The amendment may have ended a pause.
             next.grant_waivers(config);
         }
@@ -279,7 +281,9 @@ impl ChainState {
             return;
         }
         let points = self.ledger.slash(member);
-        self.ban(&member);
+        if !Validators::include(self, &member) {
+            self.ban(&member);
+        }
         notices.push(Notice::Slashed {
             member,
             points,

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | [`Deciders::Present`] | has protocol 18 or older, or `absence_secs = 0` | `present.rs` |
 //! | [`Deciders::Electors`] | has an electorate (R44) | `electors.rs` |
+//! | [`Deciders::Validators`] | names validators (R52) | `chain/validators.rs` |
 //!
 //! The rules for statements and amendments ask this type, and never which kind of run they are in. Every answer matches on all
 //! cases, so the compiler names each question that a further case must answer.
@@ -15,6 +16,7 @@ use super::money::signing::differ;
 use super::money::statements::Signer;
 use super::state::ChainState;
 use super::steering::amendments::Amendment;
+use crate::chain::validators::Validators;
 use crate::config::{RunConfig, TypedSettings};
 use crate::types::PeerId;
 
@@ -25,12 +27,16 @@ pub enum Deciders<'a> {
     Present(&'a ChainState),
     /// The members that have done the recent work, whether they are online or not.
     Electors(&'a ChainState),
+    /// The members that the run's settings name.
+    Validators(Validators<'a>),
 }
 
 impl ChainState {
     #[doc(hidden)]
     pub fn deciders(&self) -> Deciders<'_> {
-        if self.has_electorate() {
+        if let Some(validators) = Validators::of(self) {
+            Deciders::Validators(validators)
+        } else if self.has_electorate() {
             Deciders::Electors(self)
         } else {
             Deciders::Present(self)
@@ -44,6 +50,7 @@ impl Deciders<'_> {
     pub(crate) fn signers(self, config: &RunConfig) -> Vec<Signer> {
         match self {
             Self::Present(chain) => present::signers(chain),
+            Self::Validators(validators) => present::signers(validators.chain()),
             Self::Electors(chain) => chain.electors_as_signers(config),
         }
     }
@@ -52,6 +59,7 @@ impl Deciders<'_> {
     pub(super) fn must_rename(self, signers: &[Signer]) -> bool {
         match self {
             Self::Present(chain) => differ(&chain.agreed.statements.voters, signers),
+            Self::Validators(validators) => validators.chain().agreed.statements.voters != signers,
             Self::Electors(chain) => {
                 // Electors that were left out must get their say back when they return.
                 let named = &chain.agreed.statements.voters;
@@ -63,7 +71,7 @@ impl Deciders<'_> {
     /// Whether the deciders have seen the open statement, if the members for which `attends` holds attend too.
     pub(super) fn have_sealed(self, attends: impl Fn(&PeerId) -> bool) -> bool {
         match self {
-            Self::Present(_) => true,
+            Self::Present(_) | Self::Validators(_) => true,
             Self::Electors(chain) => chain.is_sealed_with(attends),
         }
     }
@@ -71,7 +79,7 @@ impl Deciders<'_> {
     /// Whether the run's end waits for the deciders' seal, which then makes all contested points final.
     pub(super) fn seal_the_end(self) -> bool {
         match self {
-            Self::Present(_) => false,
+            Self::Present(_) | Self::Validators(_) => false,
             Self::Electors(_) => true,
         }
     }
@@ -79,7 +87,7 @@ impl Deciders<'_> {
     /// Whether more than half of the signatures accept the open statement before it has waited for `patience` rounds.
     pub(super) fn accept_early(self, patience: u64) -> bool {
         match self {
-            Self::Present(_) => false,
+            Self::Present(_) | Self::Validators(_) => false,
             // Each such statement costs a contract a week, so frequent lapses would put it ever further behind.
             Self::Electors(chain) => {
                 electors::has_lost_quorum_of_signers(chain) && chain.contract_backlog() <= patience / 2
@@ -92,7 +100,7 @@ impl Deciders<'_> {
     pub(crate) fn would_dispossess(self, config: &RunConfig, me: &PeerId) -> bool {
         match self {
             Self::Present(chain) => present::would_dispossess(chain, config, me),
-            Self::Electors(_) => false,
+            Self::Electors(_) | Self::Validators(_) => false,
         }
     }
 }
@@ -104,13 +112,14 @@ impl Deciders<'_> {
         match self {
             Self::Present(chain) => present::heirs(chain, config),
             Self::Electors(chain) => electors::heirs(chain, config),
+            Self::Validators(_) => None,
         }
     }
 
     /// Whether a leaver may go before the open statement is accepted.
     pub(crate) fn release(self, leaver: &PeerId) -> bool {
         match self {
-            Self::Present(_) => false,
+            Self::Present(_) | Self::Validators(_) => false,
             // The missing signatures may come days later.
             Self::Electors(chain) => {
                 let statements = &chain.agreed.statements;
@@ -126,7 +135,7 @@ impl Deciders<'_> {
     /// The deciders with their weights, sorted.
     pub(super) fn weights(self, first: &RunConfig) -> Vec<(PeerId, u64)> {
         match self {
-            Self::Present(_) => self.ballot_weights(first),
+            Self::Present(_) | Self::Validators(_) => self.ballot_weights(first),
             Self::Electors(chain) => electors::weights(chain),
         }
     }
@@ -136,6 +145,7 @@ impl Deciders<'_> {
     pub(super) fn ballot_weights(self, first: &RunConfig) -> Vec<(PeerId, u64)> {
         match self {
             Self::Present(chain) => chain.voters_with_leavers(first, |_| true),
+            Self::Validators(validators) => validators.chain().agreed.weights.clone(),
             Self::Electors(chain) => {
                 chain.voters_with_leavers(first, |id| chain.is_active(id) || chain.last_attended_by(id).is_some())
             }
@@ -143,13 +153,17 @@ impl Deciders<'_> {
     }
 
     /// The groups that must each pass an amendment. The voters are one, because they must be ready for it. At a held end, the electors
-    /// decide alone (R51).
+    /// decide alone (R51). Each new validator is a group of its own (R52).
     pub fn groups(self, first: &RunConfig, amendment: &Amendment) -> Vec<Vec<(PeerId, u64)>> {
         match self {
             Self::Present(_) => vec![self.ballot_weights(first)],
             Self::Electors(chain) if chain.holds_end() => vec![self.weights(first)],
             Self::Electors(chain) if chain.is_maintenance(first, amendment) => vec![self.ballot_weights(first)],
             Self::Electors(_) => vec![self.ballot_weights(first), self.weights(first)],
+            Self::Validators(validators) => {
+                let nominees = validators.nominees(amendment).into_iter().map(|id| vec![(id, 1)]);
+                std::iter::once(self.ballot_weights(first)).chain(nominees).collect()
+            }
         }
     }
 
@@ -157,7 +171,7 @@ impl Deciders<'_> {
     pub(super) fn majority(self, first: &RunConfig) -> (u64, u64) {
         match self {
             Self::Present(chain) if present::is_long_idle(chain, first) => (1, 2),
-            Self::Present(_) | Self::Electors(_) => (2, 3),
+            Self::Present(_) | Self::Electors(_) | Self::Validators(_) => (2, 3),
         }
     }
 
@@ -169,8 +183,15 @@ impl Deciders<'_> {
         amended: &TypedSettings,
     ) -> Result<(), String> {
         match self {
-            Self::Present(chain) => present::check_amendment(chain, first, amendment, amended),
-            Self::Electors(chain) => electors::check_amendment(chain, first, amendment, amended),
+            Self::Present(chain) => {
+                Validators::refuse_introduction(amendment)?;
+                present::check_amendment(chain, first, amendment, amended)
+            }
+            Self::Electors(chain) => {
+                Validators::refuse_introduction(amendment)?;
+                electors::check_amendment(chain, first, amendment, amended)
+            }
+            Self::Validators(validators) => validators.check_amendment(amendment, amended),
         }
     }
 }

@@ -10,6 +10,7 @@ use super::membership::members::{Member, MemberStatus};
 use super::money::ledger::Account;
 use super::state::ChainState;
 use crate::agreement::Agreement;
+use crate::chain::validators::Validators;
 use crate::config::{RunConfig, is_payout_address};
 use crate::evm::EvmSignature;
 use crate::types::*;
@@ -235,6 +236,9 @@ impl ChainState {
                     Some(member) if member.status == MemberStatus::Active => member.joined,
                     _ => return refuse("not an active member"),
                 };
+                if Validators::include(self, id) {
+                    return refuse("only an amendment removes a validator");
+                }
                 let fresh = leave.slot.round >= joined
                     && leave.slot.round <= slot.round
                     && leave.slot.round.0.saturating_add(JOIN_ROUNDS) >= slot.round.0;
@@ -252,13 +256,13 @@ impl ChainState {
                     member.status == MemberStatus::Active
                         && u64::from(member.missed_rounds) >= config.membership.evict_after_rounds
                 };
-                if self.member(id).is_some_and(enough) {
+                if self.member(id).is_some_and(enough) && !Validators::include(self, id) {
                     Ok(())
                 } else {
                     Err(RuleViolation::Refused {
                         what: "eviction",
                         member: *id,
-                        why: "it contributed recently, or is no member",
+                        why: "it contributed recently, is a validator, or is no member",
                     })
                 }
             }

@@ -184,6 +184,7 @@ impl ChainState {
             ledger,
             fork: None,
         };
+        state.ledger.list_validators(&config.to_typed().steering.validators);
         state.follow_opening(config);
         state.update_voters(config);
         state.found_electorate(config);
@@ -261,7 +262,8 @@ impl ChainState {
             .agreed
             .members
             .iter()
-            .filter(|member| member.missed_rounds > 0)
+            // A validator may be busy with audits. If it came last for that, a liar that audits nothing would propose every record.
+            .filter(|member| member.missed_rounds > 0 && !self.ledger.has_validators())
             .map(|member| member.id);
         let last = self
             .agreed
@@ -341,6 +343,19 @@ impl ChainState {
 
     /// Sets weights and proposers for the next round.
     pub(super) fn update_voters(&mut self, config: &RunConfig) {
+        match self.ledger.validators() {
+            Some(list) => self.agreed.weights = list.into_iter().map(|id| (id, 1)).collect(),
+            None => self.weigh_work(config),
+        }
+        let (voters, round) = (self.voters(), self.agreed.round.next());
+        let views = REMEMBERED_VIEWS.min(u32::try_from(self.agreed.weights.len()).unwrap_or(REMEMBERED_VIEWS));
+        let order = (0..views).map(|view| voters.proposer(round, view)).collect();
+        let before = std::mem::replace(&mut self.agreed.proposers[1], order);
+        self.agreed.proposers[0] = before;
+    }
+
+    /// Sets the weights that follow from recent work (R5).
+    fn weigh_work(&mut self, config: &RunConfig) {
         let agreed = &self.agreed;
         // Work does not age in an idle run.
         let last = self.idle_after(config).unwrap_or(agreed.round);
@@ -380,11 +395,6 @@ impl ChainState {
             self.agreed.weights = fresh.voters;
         }
         self.agreed.weights = self.anchor_votes(config, self.agreed.weights.clone());
-        let (voters, round) = (self.voters(), self.agreed.round.next());
-        let views = REMEMBERED_VIEWS.min(u32::try_from(self.agreed.weights.len()).unwrap_or(REMEMBERED_VIEWS));
-        let order = (0..views).map(|view| voters.proposer(round, view)).collect();
-        let before = std::mem::replace(&mut self.agreed.proposers[1], order);
-        self.agreed.proposers[0] = before;
     }
 
     /// Returns the state from which the `survivors`, the members that continue after the quorum was lost, start the new

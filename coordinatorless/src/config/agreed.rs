@@ -48,6 +48,7 @@ impl AgreedConfig {
         }
         let settings: RunConfig = toml::from_str(text).map_err(|error| ConfigError::Parse(error.to_string()))?;
         settings.validate()?;
+        settings.check_first_validators()?;
         if settings.training.contains_key(BATCHES) {
             return Err(ConfigError::Parse(format!(
                 "only amendments can set training.{BATCHES}"

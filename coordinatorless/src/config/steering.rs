@@ -13,7 +13,7 @@ use crate::types::PeerId;
 
 /// The key of [`SteeringConfig`] in a run's `[training]` table.
 pub const STEERING: &str = "steering";
-/// The most stewards, and the most inviters.
+/// The most stewards, inviters or validators.
 const MAX_KEYS: usize = 16;
 /// Three days cover a weekend.
 const USUAL_ABSENCE_SECS: u64 = 3 * 24 * 3600;
@@ -50,6 +50,10 @@ settings! {
         /// Whether the text is streamed, so that the members that are present may add its next portion.
         #[serde(skip_serializing_if = "is_default")]
         pub streams_text: bool = false, since 19;
+        /// Members that keep the records, audit, and sign for contracts, with one vote each. All other members only train.
+        /// An amendment can change the list, but can neither introduce nor empty it.
+        #[serde(skip_serializing_if = "is_default")]
+        pub validators: Vec<PeerId> = Vec::new(), must are_few(&validators) => few(), since 20, amended ByHand, acts always;
     }
 }
 
@@ -80,6 +84,8 @@ pub mod keys {
     #[doc(hidden)]
     pub const OPEN: &str = "training.steering.open";
     pub const TRACE_BOUND: &str = "verification.trace_bound";
+    #[doc(hidden)]
+    pub const VALIDATORS: &str = "training.steering.validators";
 }
 
 /// The first protocol with amendments.
@@ -179,6 +185,7 @@ impl RunConfig {
             let fix = "turn audits on, because only they can confirm a stranger's work";
             return Err(ConfigError::out_of_bounds(keys::OPEN, "true".to_owned(), bound, fix));
         }
+        self.check_validators(&steering)?;
         steering.check_bounds()
     }
 }

@@ -110,6 +110,8 @@ pub enum Part {
     Anchoring = 21,
     /// The hashes of the records that can still be audited or disputed.
     RecentRecords = 22,
+    /// The validators, in a run that has some.
+    Validators = 30,
 }
 
 /// The first 31 bytes of a reserved account's id.

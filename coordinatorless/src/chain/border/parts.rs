@@ -67,6 +67,7 @@ parts! {
     Anchoring: Anchoring, anchoring, set_anchoring;
     Unwitnessed: Unwitnessed, unwitnessed, set_unwitnessed;
     RecentRecords: Vec<Hash>, recent_records, set_recent_records;
+    Validators: Vec<PeerId>, validators, set_validators;
 }
 
 impl Ledger {
@@ -78,6 +79,11 @@ impl Ledger {
     /// Whether [`Self::electorate`] is set.
     pub(in crate::chain) fn has_electorate(&self) -> bool {
         self.get(&Part::Electorate.id()).is_some()
+    }
+
+    /// Whether [`Self::validators`] is set.
+    pub(in crate::chain) fn has_validators(&self) -> bool {
+        self.get(&Part::Validators.id()).is_some()
     }
 
     /// Undoes [`Self::set_settled`].

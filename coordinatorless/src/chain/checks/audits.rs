@@ -67,6 +67,7 @@ pub use crate::chain::limits::{MAX_REPLAYED, MAX_VERDICTS};
 use crate::chain::membership::members::{Member, MemberStatus};
 use crate::chain::open::budget::Scope;
 use crate::chain::state::{ChainState, TrainingTask};
+use crate::chain::validators::Validators;
 use crate::config::{Rules, RunConfig, VerificationConfig};
 use crate::notice::Notice;
 use crate::types::*;
@@ -386,7 +387,10 @@ fn resolve_disputes(state: &mut ChainState, config: &RunConfig, now: Round, noti
     let mut juries = state.juries();
     for open in std::mem::take(&mut state.agreed.disputes) {
         let (member, round) = (open.member, open.round);
-        let of_voters = open.outcome(electors.as_ref().unwrap_or(&voters));
+        let of_voters = match Validators::of(state) {
+            Some(validators) => validators.finding(&open),
+            None => open.outcome(electors.as_ref().unwrap_or(&voters)),
+        };
         let found = of_voters.or_else(|| state.hear_jury(&mut juries, &open));
         let outcome = found.filter(|finding| of_voters.is_some() || state.upholds_jury(&open, *finding));
         if outcome.is_none() && found.or_else(|| open.outcome(&voters)) == Some(Finding::Mismatch) {

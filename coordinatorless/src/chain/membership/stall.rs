@@ -8,6 +8,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::members::{Member, MemberStatus};
 use crate::chain::state::ChainState;
+use crate::chain::validators::Validators;
 use crate::config::RunConfig;
 use crate::types::*;
 
@@ -39,6 +40,7 @@ impl ChainState {
             && self.rules(config).votes_follow_work()
             && !self.is_idle(config)
             && !self.has_nominal_votes(config)
+            && !Validators::exist(self)
     }
 
     /// Begins, prolongs or ends the freeze. The state must still have the weights that decided its record.

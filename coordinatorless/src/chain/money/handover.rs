@@ -24,6 +24,7 @@ use super::ledger::Ledger;
 use super::statements::{OpenStatement, Signer, Statement, has_quorum, weight_of};
 use crate::chain::membership::members::{Member, MemberStatus};
 use crate::chain::state::ChainState;
+use crate::chain::validators::Validators;
 use crate::config::RunConfig;
 use crate::types::*;
 
@@ -56,7 +57,7 @@ impl ChainState {
 
     /// Whether this branch makes hand-overs.
     fn hands_over(&self, config: &RunConfig) -> bool {
-        self.rules(config).hands_over() && self.agreed.contested.is_none()
+        self.rules(config).hands_over() && self.agreed.contested.is_none() && !Validators::exist(self)
     }
 
     /// Whether the run's end has let all points vest (R31). They then pay for recent work too, so no hand-over states them.
@@ -87,6 +88,9 @@ impl ChainState {
     /// Whether a member has more than a third of the weight, or would have after joining again.
     #[doc(hidden)]
     pub fn is_heavy(&self, config: &RunConfig, id: &PeerId) -> bool {
+        if let Some(validators) = Validators::of(self) {
+            return validators.count() < 3 && Validators::include(self, id);
+        }
         let all = self.weights_among(config, |member| {
             member.id == *id || member.status == MemberStatus::Active
         });

@@ -24,6 +24,7 @@ use crate::chain::checks::open_audits::{AuditableRound, Claim, Dispute};
 use crate::chain::membership::members::Member;
 use crate::chain::money::ledger::REQUIRED_PROOFS;
 use crate::chain::state::ChainState;
+use crate::chain::validators::Validators;
 use crate::config::{RunConfig, VerificationConfig};
 use crate::types::*;
 
@@ -174,6 +175,9 @@ impl ChainState {
 
     /// Adjusts the draw for the round that has just become auditable, if the run is open.
     pub(in crate::chain) fn budget_audits(&mut self, config: &RunConfig) {
+        if Validators::exist(self) {
+            return;
+        }
         let Some((trusted, last)) = self.ledger.trusted().zip(self.agreed.auditable_rounds.last()) else {
             return;
         };

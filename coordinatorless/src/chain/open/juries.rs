@@ -17,6 +17,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::chain::checks::open_audits::{Dispute, MAX_STRIKES};
 use crate::chain::state::ChainState;
+use crate::chain::validators::Validators;
 use crate::types::*;
 
 const SEATS: usize = 9;
@@ -69,7 +70,8 @@ impl Juries {
 
 impl ChainState {
     pub(crate) fn juries(&self) -> Juries {
-        Juries(self.has_open_rules().then(|| self.ledger.shared_juries()))
+        let has_juries = self.has_open_rules() && !Validators::exist(self);
+        Juries(has_juries.then(|| self.ledger.shared_juries()))
     }
 
     /// Drops the juries whose disputes are over, and draws those that are due, from the next round's voters.

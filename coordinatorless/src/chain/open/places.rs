@@ -28,6 +28,7 @@ use crate::chain::membership::members::{Member, MemberStatus};
 use crate::chain::membership::scale::next_quota;
 use crate::chain::money::ledger::REQUIRED_PROOFS;
 use crate::chain::state::{ChainState, STEADY_ROUNDS};
+use crate::chain::validators::Validators;
 use crate::chain::violation::RuleViolation;
 use crate::config::RunConfig;
 use crate::notice::Notice;
@@ -379,6 +380,10 @@ impl ChainState {
 
     /// The largest round of a newcomer that voters with half of the weight can audit.
     fn auditable_tokens(&self) -> u64 {
+        // A validator's own rounds say nothing about its speed, because it trains only in its spare time.
+        if Validators::exist(self) {
+            return u64::MAX;
+        }
         let largest = |(id, weight): &(PeerId, u64)| Some((self.member(id)?.largest_round()?, *weight));
         let mut voters: Vec<(u64, u64)> = self.agreed.weights.iter().filter_map(largest).collect();
         voters.sort_unstable();

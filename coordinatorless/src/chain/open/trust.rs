@@ -25,6 +25,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use crate::chain::membership::members::Member;
 use crate::chain::membership::weights::{MAX_VOTERS, Weights, weigh, weigh_confirmed};
 use crate::chain::state::ChainState;
+use crate::chain::validators::Validators;
 use crate::config::RunConfig;
 use crate::types::*;
 
@@ -87,7 +88,8 @@ impl ChainState {
     /// Begins the rules of an open run, if its settings have just opened it. It trusts its founders, its guests, and all that have worked,
     /// except members on probation and those of which the electorate knows no work.
     pub(in crate::chain) fn follow_opening(&mut self, first: &RunConfig) {
-        if !self.rules(first).can_open() || !self.is_open(first) || self.has_open_rules() {
+        let is_due = self.is_open(first) || Validators::exist(self);
+        if !self.rules(first).can_open() || !is_due || self.has_open_rules() {
             return;
         }
         let lacks_witnesses = |id: &PeerId| self.has_electorate() && self.last_attended_by(id).is_none();
@@ -141,7 +143,7 @@ impl ChainState {
     /// Returns the next round's voters with the weights that they have without a loan. Duties that load a line follow these.
     pub(in crate::chain) fn own_weights(&self, config: &RunConfig) -> Vec<(PeerId, u64)> {
         let mut weights = self.agreed.weights.clone();
-        if self.has_open_rules() {
+        if self.has_open_rules() && !Validators::exist(self) {
             let own = self.confirmed_weights(config, &self.agreed.members, self.agreed.round.next(), &[]);
             // Summers choose whose work counts, so a small member must not hold their seats either.
             let own = self.anchor_votes(config, own.voters);

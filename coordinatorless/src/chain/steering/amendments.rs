@@ -262,7 +262,7 @@ impl ChainState {
         } else {
             self.agreed.weights.clone()
         };
-        if deciders.iter().all(|(id, _)| barred.contains(id)) {
+        if deciders.iter().all(|(id, _)| barred.contains(id)) && !amendment.sets(keys::VALIDATORS) {
             return Err("it would remove all voters".to_owned());
         }
         Ok(amended)

@@ -15,6 +15,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use crate::chain::ChainState;
+use crate::chain::validators::Validators;
 use crate::protocol::context::{Context, Outbox};
 use crate::protocol::round::peers::Peers;
 use crate::types::*;
@@ -171,6 +172,9 @@ impl Absence {
 
     /// Returns the voters for which this peer waits. While there are any, it neither trains nor begins a branch.
     pub fn awaited(&self, ctx: &Context, peers: &Peers, now: Micros) -> Vec<PeerId> {
+        if let Some(validators) = Validators::of(&ctx.chain).filter(|_| !ctx.is_finished()) {
+            return validators.awaited(|id| peers.is_alive(ctx, now, id));
+        }
         let was_away = self.returned.is_some() || !ctx.is_member(&ctx.me());
         if !self.is_cautious(ctx) || ctx.is_finished() {
             return Vec::new();

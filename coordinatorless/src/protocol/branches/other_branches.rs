@@ -14,6 +14,7 @@ use crate::chain::ChainState;
 use crate::chain::backing::{Backing, RATIFIED, Rank, UNDISPUTED};
 use crate::chain::branches::{CERTIFIED, RECLAIMED, branch_start, verify_next};
 use crate::chain::forks::{Standing, has_majority};
+use crate::chain::validators::Validators;
 use crate::protocol::context::Context;
 use crate::protocol::round::peers::Peers;
 use crate::types::*;
@@ -199,6 +200,11 @@ impl OtherBranches {
         let Some(first) = theirs.first() else {
             return Ok(Choice::Stay { sends_tip: false });
         };
+        if Validators::exist(fork) {
+            // Every record is final at once (R52). A former validator can sign a second history from its own time.
+            verify_next(fork, &ctx.config, first, ctx.scheme)?;
+            return Ok(Choice::Split);
+        }
         let (start, _) = branch_start(fork, &ctx.config, first, ctx.scheme)?;
         let mut other = Standing::of(fork, &ctx.config, theirs.iter().map(|one| &**one), ctx.scheme)?;
         // The other peer may have sent only some of its records. So the length of its branch follows from the last

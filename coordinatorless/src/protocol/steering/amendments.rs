@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use crate::chain::amendments::{Amendment, Ballot, Enactment};
 use crate::chain::sets::is_portion;
+use crate::chain::validators::Validators;
 use crate::protocol::context::{Context, Outbox};
 use crate::types::*;
 use crate::wire::Signed;
@@ -79,7 +80,8 @@ impl Amendments {
     /// Drops the amendments that can no longer pass, and the ballots that no longer matter.
     pub fn start_round(&mut self, ctx: &Context) {
         self.open.retain(|_, open| {
-            open.ballots.retain(|id, (_, kept)| kept.is_own || may_vote(ctx, id));
+            open.ballots
+                .retain(|id, (_, kept)| kept.is_own || may_vote(ctx, &open.amendment, id));
             ctx.chain.check_amendment(&ctx.config, &open.amendment).is_ok()
         });
         self.passable_rounds = if self.has_decision(ctx) {
@@ -109,7 +111,7 @@ impl Amendments {
     /// Takes a ballot on an open amendment. Drops others without a report: their sender may be a record ahead or behind.
     pub fn on_ballot(&mut self, ctx: &Context, message: &Signed, ballot: Ballot, is_own: bool, out: &mut Outbox) {
         if let Some(open) = self.open.get_mut(&ballot.amendment)
-            && (is_own || may_vote(ctx, &message.signer))
+            && (is_own || may_vote(ctx, &open.amendment, &message.signer))
         {
             let new = || (ballot.yes, Kept::new(ctx, message, is_own, out));
             open.ballots.entry(message.signer).or_insert_with(new).1.is_own |= is_own;
@@ -199,9 +201,10 @@ impl Amendments {
 }
 
 /// Whether a key's ballots are worth keeping and repeating. Anybody can make any number of members without work.
-fn may_vote(ctx: &Context, id: &PeerId) -> bool {
+fn may_vote(ctx: &Context, amendment: &Amendment, id: &PeerId) -> bool {
     ctx.voters.weight_of(id) > 0
         || ctx.chain.is_elector(id)
         || ctx.chain.trusted_tokens(id) > 0
         || ctx.settings.steering.stewards.contains(id)
+        || Validators::of(&ctx.chain).is_some_and(|all| all.nominees(amendment).contains(id))
 }

@@ -143,7 +143,7 @@ fn check(node: &Node, offer: &Offer, statement_cost: u128) -> Result<Token> {
 /// Says who could take a sponsor's money without doing the work. A run `is_guarded` if it is open or private.
 fn risk(deciders: Deciders<'_>, is_guarded: bool) -> Option<&'static str> {
     match (deciders, is_guarded) {
-        (Deciders::Electors(_), true) => None,
+        (Deciders::Electors(_), true) | (Deciders::Validators(_), _) => None,
         (Deciders::Electors(_), false) => Some(
             "the run is neither open nor private, so strangers that get its ticket could invent work, outvote the members and take the money; first open it with `murmur propose --set open=true`",
         ),

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use clap::Args;
-use coordinatorless::internal::Deciders;
+use coordinatorless::internal::{Deciders, Validators};
 use serde_json::json;
 
 use super::ledger::state_after;
@@ -39,7 +39,12 @@ pub fn run(args: &ResignArgs) -> Result<()> {
     let keys = dir.key()?;
     let config = dir.run_config()?;
     let mut chain = state_after(&dir, None)?;
-    if let Deciders::Present(_) = chain.deciders() {
+    if Validators::include(&chain, &keys.id()) {
+        return Err(usage(
+            "a validator cannot resign, because the run needs its vote. Replace it with murmur propose --set validators=ID,ID,ID,ID",
+        ));
+    }
+    if let Deciders::Present(_) | Deciders::Validators(_) = chain.deciders() {
         if args.json {
             return print_json(&json!({ "id": keys.id(), "round": chain.agreed.round }));
         }
