@@ -18,6 +18,7 @@
 //! | `step` | no state; all inputs and outputs |
 //! | `jobs` | no state; the work that these five order from the driver |
 //! | `deadline` | how long the round waits for contributions |
+//! | `workers` | no state; with validators, it says which members a round waits for |
 //! | `idle` | no state; it times the rounds after the last training |
 //! | `proposals` | proposed records and the votes on them |
 //! | `forwarding` | for `proposals`: who has a large proposal, and who asks for it |
@@ -93,6 +94,7 @@
 //! | R50 | verdicts, sums and findings about sums count in one history only | `chain::border::binding` |
 //! | R51 | the end is held while much of the model is unverified | `chain::late_audits::hold` |
 //! | R52 | named validators decide, with one vote each | `chain::validators` |
+//! | R53 | with validators, a round waits for all that train, and every sum is countersigned | `workers`, `chain::countersignatures` |
 //! | | speed tests | [`crate::chain::speed_tests`], `speed_tests` |
 //! | | clocks that jump; two processes with one key | [`clock`], `peers` |
 //!

@@ -10,3 +10,4 @@ pub(super) mod leaving;
 pub(super) mod peers;
 pub(super) mod pool;
 pub(super) mod proposals;
+pub(super) mod workers;

@@ -4,13 +4,14 @@
 //! for a wrong sum, and a dispute that convicts the sum bans both.
 //!
 //! A trusted key needs no countersignature, and neither does a voter with more than a third of the weight. A young run has
-//! few voters, and one silent stranger could otherwise block most slices.
+//! few voters, and one silent stranger could otherwise block most slices. A validator needs one, although the run trusts its key (R53).
 
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::seats::Seats;
 use super::slices::SignedSum;
 use crate::chain::state::ChainState;
+use crate::chain::validators::Validators;
 use crate::chain::violation::{RuleViolation, require};
 use crate::config::RunConfig;
 use crate::types::*;
@@ -60,7 +61,7 @@ impl ChainState {
         };
         self.rules(config).countersigns_sums()
             && seats.of(signed.slice()).len() > 1
-            && self.is_stranger(&signed.summer)
+            && (self.is_stranger(&signed.summer) || Validators::exist(self))
             && !is_heavy()
     }
 

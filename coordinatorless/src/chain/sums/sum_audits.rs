@@ -30,6 +30,7 @@ use super::slices::SignedSum;
 use crate::chain::checks::audits::strike;
 use crate::chain::membership::members::MemberStatus;
 use crate::chain::state::ChainState;
+use crate::chain::validators::Validators;
 use crate::chain::violation::RuleViolation;
 use crate::chain::violation::require;
 use crate::config::RunConfig;
@@ -252,7 +253,7 @@ impl ChainState {
 
     /// Returns the voters that may sum in the next round, with their weights.
     pub(super) fn eligible_summers(&self, config: &RunConfig) -> Vec<(PeerId, u64)> {
-        let mut weights = self.own_weights(config);
+        let mut weights = Validators::of(self).map_or_else(|| self.own_weights(config), Validators::summers);
         if self.rules(config).unseats_summers() {
             let voters = Voters::new(self.agreed.weights.clone(), self.agreed.seed, Vec::new());
             let mut disputes: Vec<SumDispute> = self.ledger.sum_disputes().unwrap_or_default();

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::{Driver, TaskOutcome};
+use crate::chain::validators::Validators;
 use crate::net::{NetEvent, Request, Response};
 use crate::node::context::NodeError;
 use crate::node::exchange::refusals::Refusals;
@@ -140,7 +141,11 @@ impl Driver {
         let members: Vec<PeerId> = self.state.chain().active().collect();
         let others = [self.joiners.ids(), self.bootstrap_peers()].concat();
         self.context.net.set_peers(&members, &self.context.members, &others);
-        let established = members.into_iter().filter(|id| self.state.chain().is_established(id));
+        let chain = self.state.chain();
+        let is_confirmed_worker = |id: &PeerId| Validators::exist(chain) && !chain.is_on_probation(id);
+        let established = members
+            .into_iter()
+            .filter(|id| chain.is_established(id) || is_confirmed_worker(id));
         self.context.net.set_established(established.collect());
     }
 

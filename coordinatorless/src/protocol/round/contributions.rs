@@ -8,7 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::peers::Peers;
+use super::workers;
 use crate::chain::TrainingTask;
+use crate::chain::validators::Validators;
 use crate::notice::Missed;
 use crate::protocol::context::{Context, FULL_MESH_LIMIT, Outbox};
 use crate::protocol::event::{Effect, EncodedUpdate};
@@ -20,7 +22,7 @@ const REPEATED_COMMITS: usize = 4;
 /// Age from which a commit is sent again to members that lack it. A younger one may still be on its way.
 const REPEAT_AFTER: Micros = SECOND / 2;
 /// A member that has missed this many rounds in a row makes a round wait only with its weight.
-const CHANCES: u32 = 4;
+pub(super) const CHANCES: u32 = 4;
 /// The most seconds between two repetitions of a commit.
 const LONGEST_PAUSE: u64 = 16;
 /// For each member, this many voters send its commit again to those that lack it.
@@ -461,6 +463,11 @@ impl Contributions {
         finished.any(|one| !self.has_arrived(ctx, one) && peers.is_alive(ctx, ctx.now, &one.member))
     }
 
+    /// Whether a member's contribution is available, or does not decode.
+    pub fn has_work_of(&self, ctx: &Context, member: &PeerId) -> bool {
+        self.commits.get(member).is_some_and(|one| self.has_arrived(ctx, one))
+    }
+
     /// Returns the bytes of the contributions that living voters have committed and that are not available yet, if these
     /// voters have more than a third of the weight. So liars alone cannot make a round wait.
     ///
@@ -564,9 +571,11 @@ impl Contributions {
             member.is_some_and(|member| ctx.relays_for(&member, REPEATERS) || is_listed(*index))
         };
         let repeated: Vec<usize> = self.held_members.iter().copied().filter(repeats).collect();
+        let is_large = ctx.voters.len() >= FULL_MESH_LIMIT
+            || (Validators::exist(&ctx.chain) && ctx.topology.len() > FULL_MESH_LIMIT);
         for (id, heartbeat) in peers.current(ctx).filter(|(id, _)| *id != me) {
             // In a large run, members without a vote get commits from their neighbours, or with the decided record.
-            if ctx.voters.weight_of(&id) == 0 && ctx.voters.len() >= FULL_MESH_LIMIT {
+            if ctx.voters.weight_of(&id) == 0 && is_large {
                 continue;
             }
             let lacking = own
@@ -629,7 +638,7 @@ pub(in crate::protocol) fn complete_at(
 ) -> Option<Micros> {
     let (mut any, mut missing, mut since) = (false, false, None);
     for (id, _) in &ctx.assignment.members {
-        let is_steady = ctx.chain.is_steady(id);
+        let is_steady = workers::is_awaited(ctx, id);
         if let Some(at) = arrived(id) {
             any = true;
             since = since.max(at.filter(|_| is_steady));

@@ -7,6 +7,7 @@ use super::contributions::Contributions;
 use super::forwarding::{self, Forwarding};
 use super::idle;
 use super::peers::Peers;
+use super::workers;
 use crate::agreement::{Agreement, AgreementTimer, Output, Timeouts};
 use crate::chain::open::places::SignedApplication;
 use crate::chain::rules::CENSORSHIP_VIEWS;
@@ -228,7 +229,10 @@ impl Proposals {
                     Some(one.arrived)
                 } else if ctx.is_idle() && one.view == 0 {
                     idle::judged_at(ctx, peers, contributions, &one.record, one.arrived)
-                } else if !ctx.is_idle() && ctx.rules().adapts_deadline() && is_rushed(ctx, &one.record) {
+                } else if !ctx.is_idle()
+                    && ctx.rules().adapts_deadline()
+                    && (is_rushed(ctx, &one.record) || workers::are_left_out(ctx, peers, &one.record))
+                {
                     (ctx.now >= ctx.deadline.at()).then_some(one.arrived.max(ctx.deadline.at()))
                 } else {
                     Some(one.arrived)

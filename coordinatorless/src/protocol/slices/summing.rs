@@ -12,6 +12,7 @@ use crate::protocol::context::{Context, Outbox};
 use crate::protocol::round::contributions::{Contributions, complete_at};
 use crate::protocol::round::deadline::Deadline;
 use crate::protocol::round::peers::Peers;
+use crate::protocol::round::workers;
 use crate::types::*;
 use crate::wire::Canonical;
 
@@ -66,7 +67,9 @@ impl Summing {
     /// Lets the wait for pieces follow the exchange, and returns its end.
     pub fn move_deadline(&mut self, ctx: &Context, peers: &Peers, contributions: &Contributions) -> Micros {
         if !self.seats.is_empty() && self.deadline.needs_look(ctx.now) {
+            let has_delivered = |id: &PeerId| self.seats.iter().all(|seat| seat.pieces.contains_key(id));
             let bytes = self.on_the_way(ctx, peers, contributions);
+            let bytes = bytes.or_else(|| workers::are_late(ctx, peers, has_delivered).then_some(0));
             self.deadline.on_exchange(ctx.now, bytes);
         }
         if ctx.model.is_none() {

@@ -14,6 +14,7 @@ use crate::protocol::branches::sync::{self, Located};
 use crate::protocol::context::Topology;
 use crate::protocol::event::{Effect, Timer};
 use crate::protocol::round::deadline::Deadline;
+use crate::protocol::round::workers;
 use crate::protocol::{State, history_window, wal};
 use crate::types::*;
 
@@ -76,7 +77,13 @@ impl State {
         if self.ctx.is_sliced() {
             self.follow_sums();
         } else if self.ctx.deadline.needs_look(self.ctx.now) {
+            let are_late = || {
+                workers::are_late(&self.ctx, &self.peers, |id| {
+                    self.contributions.has_work_of(&self.ctx, id)
+                })
+            };
             let bytes = self.contributions.on_the_way(&self.ctx, &self.peers);
+            let bytes = bytes.or_else(|| are_late().then_some(0));
             self.ctx.deadline.on_exchange(self.ctx.now, bytes);
         }
         if self.ctx.model.is_none() {

@@ -1,0 +1,53 @@
+//! How a round with validators waits for the members that train (R53). These have no votes, so their batches stand in for weight.
+//!
+//! The proposer waits for every living member with batches, up to the deadline. A voter waits as long before it accepts a record
+//! that leaves one of them out, so a lying proposer gains nothing by haste.
+//!
+//! Validators have fast lines, and decide a record before the members have its updates. So members begin late, and the deadline
+//! follows them. It does so only up to [`MOST`] times `collect_secs`, since cheats may have any share of the batches.
+
+use super::contributions::CHANCES;
+use super::peers::Peers;
+use crate::chain::validators::Validators;
+use crate::protocol::context::Context;
+use crate::types::*;
+
+const MOST: u64 = 2;
+
+/// Whether a round waits for this member until its deadline, if the member is alive and has batches.
+pub(in crate::protocol) fn is_awaited(ctx: &Context, id: &PeerId) -> bool {
+    if !Validators::exist(&ctx.chain) {
+        return ctx.chain.is_steady(id);
+    }
+    Validators::include(&ctx.chain, id) || ctx.chain.member(id).is_some_and(|one| one.missed_rounds < CHANCES)
+}
+
+/// The awaited members that are alive, and not `is_done`.
+fn missing<'a>(
+    ctx: &'a Context,
+    peers: &'a Peers,
+    is_done: impl Fn(&PeerId) -> bool + 'a,
+) -> impl Iterator<Item = &'a PeerId> {
+    let working = ctx.assignment.members.iter().map(|(id, _)| id);
+    working.filter(move |id| {
+        !is_done(id) && is_awaited(ctx, id) && !peers.is_server(id) && peers.is_alive(ctx, ctx.now, id)
+    })
+}
+
+/// Whether a record leaves out a member for which an honest proposer would wait.
+pub(in crate::protocol) fn are_left_out(ctx: &Context, peers: &Peers, record: &Record) -> bool {
+    let is_named = |id: &PeerId| record.contributions.binary_search_by_key(id, |one| one.member).is_ok();
+    Validators::exist(&ctx.chain) && missing(ctx, peers, is_named).next().is_some()
+}
+
+/// Whether the deadline should move, because members with more than a third of the batches have not delivered in `train_secs`.
+pub(in crate::protocol) fn are_late(ctx: &Context, peers: &Peers, has_delivered: impl Fn(&PeerId) -> bool) -> bool {
+    let timing = &ctx.settings.timing;
+    let overtime = micros(timing.train_secs)..MOST * micros(timing.collect_secs);
+    if !Validators::exist(&ctx.chain) || ctx.is_idle() || !overtime.contains(&ctx.now.saturating_sub(ctx.round_began)) {
+        return false;
+    }
+    let quota = |id: &PeerId| ctx.assignment.quota(id);
+    let all: u64 = ctx.assignment.members.iter().map(|(id, _)| quota(id)).sum();
+    3 * missing(ctx, peers, has_delivered).map(quota).sum::<u64>() > all
+}
