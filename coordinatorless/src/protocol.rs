@@ -95,6 +95,7 @@
 //! | R51 | the end is held while much of the model is unverified | `chain::late_audits::hold` |
 //! | R52 | named validators decide, with one vote each | `chain::validators` |
 //! | R53 | with validators, a round waits for all that train, and every sum is countersigned | `workers`, `chain::countersignatures` |
+//! | R54 | validators sign statements at once, and each new list gets one | `chain::deciders`, `leaving` |
 //! | | speed tests | [`crate::chain::speed_tests`], `speed_tests` |
 //! | | clocks that jump; two processes with one key | [`clock`], `peers` |
 //!

@@ -68,6 +68,22 @@ impl Deciders<'_> {
         }
     }
 
+    /// Whether a statement is due now, because contracts must learn of other signers.
+    pub(super) fn must_rename_now(self, config: &RunConfig) -> bool {
+        match self {
+            Self::Present(_) | Self::Electors(_) => false,
+            Self::Validators(_) => self.must_rename(&self.signers(config)),
+        }
+    }
+
+    /// Whether every statement is signed as soon as it opens, because no other branch can exist.
+    pub(crate) fn sign_at_once(self) -> bool {
+        match self {
+            Self::Present(_) | Self::Electors(_) => false,
+            Self::Validators(_) => true,
+        }
+    }
+
     /// Whether the deciders have seen the open statement, if the members for which `attends` holds attend too.
     pub(super) fn have_sealed(self, attends: impl Fn(&PeerId) -> bool) -> bool {
         match self {

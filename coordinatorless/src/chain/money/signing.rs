@@ -78,7 +78,10 @@ impl ChainState {
         }
         let statements = &self.agreed.statements;
         let is_given_up = is_sealed && silence(statements.accepted) >= patience.saturating_mul(4);
-        let is_due = statements.open.is_none() && silence(statements.accepted) >= rewards.statement_rounds;
+        // A statement that opens in the round of an acceptance would look like the first of a new series.
+        let is_outdated = statements.accepted < now && self.deciders().must_rename_now(config);
+        let is_due =
+            statements.open.is_none() && (silence(statements.accepted) >= rewards.statement_rounds || is_outdated);
         if !is_given_up && let Some(open) = self.due_hand_over(config) {
             self.agreed.statements.open = Some(open);
             return;
@@ -134,7 +137,8 @@ impl ChainState {
         let (statements, next) = (&self.agreed.statements, self.agreed.round.next());
         let open = statements.open.as_ref()?;
         let is_final = next.0 > open.statement.round.0.saturating_add(config.membership.finality_rounds);
-        (is_final || statements.is_handing_over() || self.signs_at_once(config)).then_some(open)
+        let is_prompt = self.deciders().sign_at_once() || statements.is_handing_over();
+        (is_final || is_prompt || self.signs_at_once(config)).then_some(open)
     }
 
     /// Returns the digest of the open statement and the address with which `member` must sign it. `None` if the member

@@ -16,6 +16,8 @@ use super::caretaker;
 use super::contributions::Contributions;
 use super::delivery::{Delivery, MAX_DELIVERY};
 use super::peers::Peers;
+use crate::chain::statements::OpenStatement;
+use crate::chain::validators::Validators;
 use crate::chain::{signatures, subject};
 use crate::evm::EvmSignature;
 use crate::protocol::context::{Context, Outbox};
@@ -90,7 +92,8 @@ impl Leaving {
         let is_urgent = chain.is_statement_urgent(config, is_alive);
         // A caretaker becomes a signer, and has no commits that could carry its signature.
         let lacks_commits = ctx.is_server && chain.allows_caretaker(config) && !ctx.is_idle();
-        if (is_urgent || ctx.leaving || lacks_commits)
+        // Nor has a validator, while it is busy with audits.
+        if (is_urgent || ctx.leaving || lacks_commits || chain.deciders().sign_at_once())
             && let Some(signature) = ctx.statement_signature()
         {
             self.signatures.insert(ctx.me(), *signature);
@@ -191,6 +194,18 @@ impl Leaving {
         let can_decide = self.quorum_at.is_some_and(|at| ctx.now < at + QUORUM_GRACE) && !ctx.is_finished();
         if !can_decide || !chain.agreed.statements.is_signer(&me) && ctx.voters.weight_of(&me) == 0 {
             return false;
+        }
+        if Validators::exist(chain) {
+            // A removed validator stays until it has signed the statement that replaces it.
+            let names_me = |open: &OpenStatement| open.next_voters.iter().any(|signer| signer.member == me);
+            let is_replaced = chain
+                .agreed
+                .statements
+                .open
+                .as_ref()
+                .is_some_and(|open| !names_me(open));
+            let has_signed = self.signatures.contains_key(&me) || ctx.statement_signature().is_none();
+            return !(Validators::include(chain, &me) || (is_replaced && has_signed));
         }
         let is_alive = |id: &PeerId| peers.is_alive(ctx, ctx.now, id);
         let is_awaited = chain.has_left(&me)
