@@ -96,6 +96,7 @@
 //! | R52 | named validators decide, with one vote each | `chain::validators` |
 //! | R53 | with validators, a round waits for all that train, and every sum is countersigned | `workers`, `chain::countersignatures` |
 //! | R54 | validators sign statements at once, and each new list gets one | `chain::deciders`, `leaving` |
+//! | R55, R56 | the validators' audits follow a member's escrow; every round is opened | `chain::validators`, `audits` |
 //! | | speed tests | [`crate::chain::speed_tests`], `speed_tests` |
 //! | | clocks that jump; two processes with one key | [`clock`], `peers` |
 //!

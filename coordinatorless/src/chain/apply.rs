@@ -333,6 +333,7 @@ impl ChainState {
             let counted = contribution_of(&record.contributions, id);
             let tokens = counted.map_or(0, |contribution| contribution.commit.tokens);
             let quota = assignment.quota(id);
+            let is_convicted_validator = Validators::include(self, id) && self.is_convicted(id);
             let Some(member) = self.member_mut(id) else { continue };
             let lives = !member.speed_test_failed && is_witnessed;
             let is_first_work = member.work.iter().all(|(at, _)| *at < member.joined);
@@ -353,7 +354,7 @@ impl ChainState {
                 member.work.push((round, tokens));
                 member.accumulator = contribution.commit.accumulator_after;
                 // A member that this record bans is not paid, though its contribution is in the model.
-                if member.status != MemberStatus::Banned {
+                if member.status != MemberStatus::Banned && !is_convicted_validator {
                     self.ledger.grant_by(base.pay(config), *id, round, tokens, lives);
                 }
                 self.agreed.tokens = self.agreed.tokens.saturating_add(tokens);

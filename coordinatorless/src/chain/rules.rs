@@ -477,6 +477,10 @@ impl ChainState {
                 }
             }
             (_, None) if verdict.draw == 1 => {}
+            (Some(auditable), None)
+                if Validators::reports_opening(self, verdict)
+                    && auditable.can_select(auditor)
+                    && *auditor != verdict.member => {}
             _ => return refuse("only a selected auditor's verdict has a proof of selection, and it must"),
         }
         let claim = self.auditable(round).and_then(|open| open.claim(&verdict.member));

@@ -9,10 +9,14 @@
 //! | file | its rules |
 //! |---|---|
 //! | `list` | how the list changes |
+//! | `escrow` | how often a member is audited, and how many batches it gets |
+//! | `openings` | what follows if a member does not open a round |
 //! | `disputes` | who decides an accusation |
 
 mod disputes;
+pub(super) mod escrow;
 mod list;
+mod openings;
 
 use super::state::ChainState;
 use crate::types::PeerId;

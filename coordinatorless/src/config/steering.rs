@@ -54,6 +54,10 @@ settings! {
         /// An amendment can change the list, but can neither introduce nor empty it.
         #[serde(skip_serializing_if = "is_default")]
         pub validators: Vec<PeerId> = Vec::new(), must are_few(&validators) => few(), since 20, amended ByHand, acts always;
+        /// Each validator replays about this many steps of others in a round. The members get no more steps than these audits cover.
+        /// With 0, it is half of `membership.max_quota`.
+        #[serde(skip_serializing_if = "is_default")]
+        pub audit_steps: u64 = 0, within 0..=1 << 20, since 20, amended ByHand, acts always;
     }
 }
 
@@ -86,6 +90,8 @@ pub mod keys {
     pub const TRACE_BOUND: &str = "verification.trace_bound";
     #[doc(hidden)]
     pub const VALIDATORS: &str = "training.steering.validators";
+    #[doc(hidden)]
+    pub const AUDIT_STEPS: &str = "training.steering.audit_steps";
 }
 
 /// The first protocol with amendments.

@@ -37,6 +37,19 @@ impl RunConfig {
             "at least 1",
             "leave it out",
         )?;
+        let least = 4 * self.verification.verdict_rounds.min(1 << 32);
+        need(
+            self.rewards.vesting_rounds >= least,
+            "rewards.vesting_rounds",
+            &format!("at least {least}, four times verification.verdict_rounds"),
+            "let points wait longer, because a member's steps follow the points that it could lose",
+        )?;
+        need(
+            self.verification.verdict_rounds >= 6,
+            "verification.verdict_rounds",
+            "at least 6",
+            "leave it out",
+        )?;
         need(
             !steering.barred.iter().any(|id| steering.validators.contains(id)),
             keys::BARRED,

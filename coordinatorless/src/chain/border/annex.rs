@@ -112,6 +112,8 @@ pub enum Part {
     RecentRecords = 22,
     /// The validators, in a run that has some.
     Validators = 30,
+    /// The chances of the validators' audits, and their reports of missing openings.
+    AuditPlans = 31,
 }
 
 /// The first 31 bytes of a reserved account's id.

@@ -19,6 +19,7 @@ use crate::chain::state::ChainState;
 use crate::chain::steering::charter::Charter;
 use crate::chain::sums::countersignatures::Countersigners;
 use crate::chain::sums::sum_audits::{SumDispute, SummedRound};
+use crate::chain::validators::escrow::AuditPlan;
 use crate::types::{Hash, PeerId, Round};
 use crate::wire::{Canonical, WireError};
 
@@ -68,6 +69,7 @@ parts! {
     Unwitnessed: Unwitnessed, unwitnessed, set_unwitnessed;
     RecentRecords: Vec<Hash>, recent_records, set_recent_records;
     Validators: Vec<PeerId>, validators, set_validators;
+    AuditPlans: Vec<AuditPlan>, audit_plans, set_audit_plans;
 }
 
 impl Ledger {

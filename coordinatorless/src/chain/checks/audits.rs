@@ -94,7 +94,7 @@ pub struct AuditTask {
     /// 0: sortition (a private random draw) selected this peer. 1: a dispute, in which all voters audit.
     /// 2: a late audit of work that had no witness.
     pub draw: u8,
-    /// Proof that sortition selected this peer; `None` in a dispute.
+    /// Proof that sortition selected this peer; `None` in a dispute, and if a validator only fetches the opening.
     pub selection: Option<SortitionProof>,
     /// The accusation to be confirmed or cleared, in a dispute.
     pub accusation: Option<Accusation>,
@@ -108,6 +108,11 @@ impl AuditTask {
     #[doc(hidden)]
     pub fn is_late(&self) -> bool {
         self.draw == crate::chain::electorate::late_audits::LATE_DRAW
+    }
+
+    /// Whether a validator only fetches the member's opening, and replays nothing (R56).
+    pub(crate) fn only_opens(&self) -> bool {
+        self.draw == 0 && self.selection.is_none()
     }
 
     /// Returns the leaves that this audit checks of an accumulator with `count` leaves, without those of its sketches
@@ -182,6 +187,9 @@ impl ChainState {
     /// Sorts verdicts so that those that can wait come last: matches, and before them an open run's accusations of members
     /// without a vote. Liars could otherwise keep accusers busy with new keys, and invent work under confirmed ones.
     pub(crate) fn sort_by_urgency(&self, verdicts: &mut [&SignedVerdict]) {
+        if Validators::exist(self) {
+            return Validators::take_turns(verdicts);
+        }
         let is_open = self.has_open_rules();
         verdicts.sort_by_cached_key(|one| {
             let is_routine = limits::is_routine(one);
@@ -193,7 +201,7 @@ impl ChainState {
     /// Selects the verdicts that the next record has room for, and keeps their order. An accusation
     /// without a replay costs the accuser nothing but makes all voters send requests, so only a few such disputes may be open at a time.
     /// An open run has no such limit, because only a jury sends requests there, and liars could fill it to shield their keys.
-    /// Instead, each of its strangers has one open accusation at most.
+    /// Instead, each of its strangers has one open accusation at most, and so has a discredited validator.
     pub(crate) fn verdicts_within<'a>(
         &self,
         limits: Limits,
@@ -210,7 +218,11 @@ impl ChainState {
             let opens = accuses && !has_proof && self.dispute(verdict).is_none();
             let is_rationed = || {
                 let accuses = verdict.draw == 0 && verdict.finding != Finding::Match;
-                accuses && self.dispute(verdict).is_none() && self.is_stranger(&signed.auditor)
+                let is_suspect = || match Validators::of(self) {
+                    Some(all) => verdict.finding == Finding::Mismatch && all.is_discredited(&signed.auditor),
+                    None => self.is_stranger(&signed.auditor),
+                };
+                accuses && self.dispute(verdict).is_none() && is_suspect()
             };
             let has_room = all < limits.verdicts
                 && (!has_proof || replayed < limits.replayed)
@@ -257,6 +269,9 @@ impl ChainState {
         }
         if (verdict.slot.run, verdict.slot.branch) != (slot.run, slot.branch) {
             return Err(UNEXPECTED);
+        }
+        if verdict.finding == Finding::TraceWithheld && Validators::exist(self) {
+            return Err("about a withheld trace, which is no offence in a run with validators");
         }
         if verdict.draw > 0 {
             let weights = &self.agreed.weights;
@@ -318,6 +333,9 @@ pub fn apply_verdicts(state: &mut ChainState, config: &RunConfig, record: &Recor
     for (signed, scope) in record.verdicts.iter().zip(scopes) {
         notices.push(Notice::Audit(signed.clone()));
         apply_verdict(state, config, signed, scope, now);
+        if Validators::reports_opening(state, &signed.verdict) {
+            Validators::count_unopened(state, config, &signed.verdict, now, notices);
+        }
     }
     resolve_disputes(state, config, now, notices);
     close_old_rounds(state, config, now);
@@ -341,7 +359,7 @@ fn apply_verdict(state: &mut ChainState, config: &RunConfig, signed: &SignedVerd
             auditable.trace_published.push(member);
         }
     }
-    if scope == Scope::Nothing {
+    if scope == Scope::Nothing || Validators::reports_opening(state, verdict) {
         return;
     }
     let auditable = state.auditable(round);
@@ -504,6 +522,9 @@ fn close_old_rounds(state: &mut ChainState, config: &RunConfig, now: Round) {
     let disputes = std::mem::take(&mut state.agreed.disputes);
     let (closed, open): (Vec<_>, Vec<_>) = disputes.into_iter().partition(|one| is_over(one.since));
     state.agreed.disputes = open;
+    if Validators::exist(state) {
+        return;
+    }
     for one in closed {
         // The first voters of an open run are too light to decide a dispute over its founder, but any of them can begin one.
         if (!state.has_open_rules() || state.is_stranger(&one.member)) && state.leaves_doubt(&one) {

@@ -56,6 +56,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::audits::{AuditTask, Claim, Dispute, trace_request_deadline};
 use super::beacon;
 use crate::chain::state::ChainState;
+use crate::chain::validators::Validators;
 use crate::config::{RunConfig, VerificationConfig};
 use crate::types::*;
 use crate::wire::{Keys, Scheme, verify_bytes};
@@ -349,6 +350,10 @@ pub struct OpeningWindow {
 /// Returns the rounds in which the member has to open its accumulators for this audit.
 pub fn opening_window(config: &RunConfig, chain: &ChainState, task: &AuditTask) -> OpeningWindow {
     let (round, member) = (task.work.round, task.contribution.member);
+    if task.draw == 0 && Validators::exist(chain) {
+        let end = Validators::opening_deadline(config, round);
+        return OpeningWindow { half: end, end };
+    }
     let about = |open: &&Dispute| task.draw > 0 && (open.round, open.member) == (round, member);
     let from = chain
         .agreed

@@ -7,6 +7,7 @@
 use super::assignment::{Assignment, normalise_among, share_batches};
 use super::members::{Member, MemberStatus};
 use crate::chain::state::ChainState;
+use crate::chain::validators::Validators;
 use crate::config::RunConfig;
 use crate::types::{PeerId, Round};
 
@@ -37,6 +38,9 @@ impl ChainState {
             true => self.active().map(|id| (id, 0)).collect(),
             false => self.next_quotas(config),
         };
+        if let Some(validators) = Validators::of(self).filter(|_| !self.is_idle(config)) {
+            validators.limit_quotas(config, &mut quotas);
+        }
         if self.rules(config).scales_records() {
             // Only a run that a library has given more founders can exceed this number.
             quotas.truncate(self.max_commits(config));

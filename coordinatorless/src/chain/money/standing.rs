@@ -28,6 +28,7 @@ use crate::chain::checks::open_audits::Dispute;
 use crate::chain::membership::members::{Member, MemberStatus};
 use crate::chain::open::budget::Scope;
 use crate::chain::state::ChainState;
+use crate::chain::validators::Validators;
 use crate::config::RunConfig;
 use crate::notice::Notice;
 use crate::types::*;
@@ -55,6 +56,10 @@ impl ChainState {
     /// The number of audits that must have proven an account's work for its points to vest.
     #[doc(hidden)]
     pub fn needed_proofs(&self, config: &RunConfig, account: &Account) -> u32 {
+        // The escrow stands in for proofs (R55).
+        if Validators::exist(self) {
+            return 0;
+        }
         // If audits are off, or no other member votes, nobody can prove a member's work.
         let has_other_elector = || {
             self.electors()

@@ -14,6 +14,7 @@ use std::cell::LazyCell;
 use crate::chain::membership::members::{Member, MemberStatus};
 use crate::chain::money::ledger::Account;
 use crate::chain::state::ChainState;
+use crate::chain::validators::Validators;
 use crate::config::RunConfig;
 use crate::types::*;
 
@@ -51,7 +52,10 @@ impl ChainState {
     /// Whether the ledger drops the account of this former member when the chain forgets the member.
     pub(in crate::chain) fn leaves_nothing(&self, config: &RunConfig, member: &Member) -> bool {
         self.ledger.get(&member.id).is_some_and(|account| {
-            let is_unproven = account.proofs == 0 && account.proven_until == Round(0);
+            let is_unproven = match Validators::exist(self) {
+                true => account.provisional.is_empty(),
+                false => account.proofs == 0 && account.proven_until == Round(0),
+            };
             let is_void = account.vested == 0 && (is_unproven || member.status == MemberStatus::Banned);
             (is_void && self.is_stranger(&member.id)) || self.missing_batches(config, account) > 0
         })

@@ -25,6 +25,7 @@ use crate::chain::membership::members::Member;
 use crate::chain::money::ledger::REQUIRED_PROOFS;
 use crate::chain::state::ChainState;
 use crate::chain::validators::Validators;
+use crate::chain::validators::escrow::AuditPlan;
 use crate::config::{RunConfig, VerificationConfig};
 use crate::types::*;
 
@@ -84,6 +85,8 @@ pub(crate) struct Selection<'a> {
     verification: &'a VerificationConfig,
     auditable: &'a AuditableRound,
     draw: Option<Draw>,
+    /// The chances in a run with validators, which has no other draw.
+    plan: Option<AuditPlan>,
     /// The keys that the run trusts more than other voters; `None` if its rules know no reliable voters.
     trusted: Option<Vec<PeerId>>,
 }
@@ -91,6 +94,9 @@ pub(crate) struct Selection<'a> {
 impl Selection<'_> {
     /// Whether the auditor's VRF value `value` selects it to audit `member`.
     pub fn selects(&self, auditor: &PeerId, member: &PeerId, value: u64) -> bool {
+        if let Some(plan) = &self.plan {
+            return plan.selects(self.auditable, auditor, member, value);
+        }
         self.adjusted(auditor, member, value)
             .is_some_and(|value| self.auditable.selects(self.verification, auditor, member, value))
     }
@@ -148,6 +154,7 @@ impl ChainState {
             verification: &config.verification,
             auditable,
             draw: draws.find(|draw| draw.round == auditable.round),
+            plan: Validators::audit_plan(self, auditable.round),
             trusted: (self.rules(config).has_reliable_voters()).then(|| self.ledger.trusted().unwrap_or_default()),
         }
     }
@@ -176,7 +183,7 @@ impl ChainState {
     /// Adjusts the draw for the round that has just become auditable, if the run is open.
     pub(in crate::chain) fn budget_audits(&mut self, config: &RunConfig) {
         if Validators::exist(self) {
-            return;
+            return Validators::plan_audits(self, config);
         }
         let Some((trusted, last)) = self.ledger.trusted().zip(self.agreed.auditable_rounds.last()) else {
             return;

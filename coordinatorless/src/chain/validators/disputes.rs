@@ -1,14 +1,34 @@
 //! Disputes in a run with validators. All validators hear each one, because a single liar could sway a jury.
+//!
+//! Only a mismatch starts a dispute, and only a conviction costs the accused anything. A lying validator could otherwise void the
+//! rounds of members that have gone home, or shield an accomplice's round with a harmless dispute. So a withheld trace is no offence
+//! here. It costs the auditor its bounty.
+
+use std::collections::BTreeMap;
 
 use super::Validators;
 use crate::chain::checks::open_audits::{Dispute, MAX_STRIKES};
-use crate::types::{Finding, PeerId};
+use crate::chain::limits;
+use crate::types::{Finding, PeerId, SignedVerdict};
 
 impl Validators<'_> {
     /// The finding that ends a dispute. A sole validator is trusted entirely, so it needs no second one.
     pub(in crate::chain) fn finding(self, open: &Dispute) -> Option<Finding> {
         let is_sole = self.ids().eq([open.accuser]);
-        open.outcome(&self.0.voters()).or(is_sole.then_some(open.finding))
+        let finding = open.outcome(&self.0.voters()).or(is_sole.then_some(open.finding));
+        finding.filter(|finding| matches!(finding, Finding::Match | Finding::Mismatch))
+    }
+
+    /// Sorts verdicts so that the validators take turns, each with its most urgent ones first. A liar could otherwise fill every record.
+    pub(in crate::chain) fn take_turns(verdicts: &mut [&SignedVerdict]) {
+        verdicts.sort_by_key(|one| limits::is_routine(one));
+        let mut turns = BTreeMap::<PeerId, usize>::new();
+        let mut next_turn = |id| *turns.entry(id).and_modify(|turn| *turn += 1).or_default();
+        let mut ranked: Vec<_> = verdicts.iter().map(|one| (next_turn(one.auditor), *one)).collect();
+        ranked.sort_by_key(|(turn, _)| *turn);
+        for (place, (_, one)) in verdicts.iter_mut().zip(ranked) {
+            *place = one;
+        }
     }
 
     /// Whether a validator has a record for which any other member would be banned.

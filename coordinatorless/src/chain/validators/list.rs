@@ -79,7 +79,7 @@ impl Validators<'_> {
 
     /// Refuses an amendment that would give validators to a run without any.
     pub(in crate::chain) fn refuse_introduction(amendment: &Amendment) -> Result<(), String> {
-        match amendment.sets(keys::VALIDATORS) {
+        match amendment.sets(keys::VALIDATORS) || amendment.sets(keys::AUDIT_STEPS) {
             true => Err("this run was created without validators, so only a successor can have some: murmur new RUN --continue DIR".to_owned()),
             false => Ok(()),
         }

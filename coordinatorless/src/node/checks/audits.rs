@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::future::OptionFuture;
 use tokio::sync::{oneshot, watch};
 
 use super::opener::{Asked, Opened, Opener, Unopened, request_time};
@@ -22,6 +23,7 @@ use crate::chain::trace_proof::{
     self, MAX_UNANSWERED, ReplayCommitment, TRACE_TIMEOUT, TraceCheck, TraceLimits, TraceRequest, TraceResponse,
     Traces, request_deadline,
 };
+use crate::chain::validators::Validators;
 use crate::config::scale::Slicing;
 use crate::net::{Request, Response};
 use crate::node::context::{Context, Next, NodeError, on_disk};
@@ -210,10 +212,12 @@ impl Audits {
         // The accuser may have fetched the accumulators from the member. In a dispute (after an accusation) all voters
         // fetch them, so other voters may have them as well, and the member need not serve everyone.
         let others = context.others();
+        let validators = Validators::of(chain).into_iter().flat_map(Validators::ids);
         let also = task
             .accusation
             .map(|accused| accused.accuser)
             .into_iter()
+            .chain(validators.filter(|id| *id != context.keys.id()))
             .chain(others.into_iter().filter(|_| task.draw > 0));
         let providers: Vec<PeerId> = std::iter::once(member)
             .chain(also.filter(|id| *id != member))
@@ -230,12 +234,12 @@ impl Audits {
             answer: Err(Unopened::Silent),
         });
         let (basis, opener) = (
-            basis(context, &audit.asked.task),
+            (!audit.asked.task.only_opens()).then(|| basis(context, &audit.asked.task)),
             self.opener(context, &audit.asked.task),
         );
+        let basis = OptionFuture::from(basis);
         Next::spawn(async move {
-            let (basis, answer) = tokio::join!(basis, opener.open(&audit.asked, Duration::ZERO));
-            (audit.input, audit.answer) = (Some(basis), answer);
+            (audit.input, audit.answer) = tokio::join!(basis, opener.open(&audit.asked, Duration::ZERO));
             AuditOutcome::Opening(audit)
         })
     }
@@ -275,6 +279,7 @@ impl Audits {
             // Audits end with their branch.
             AuditOutcome::Due(_, Ok(_)) => Vec::new(),
             AuditOutcome::Due(_, Err(error)) => vec![Next::warn(format!("an audit could not be done: {error}"))],
+            AuditOutcome::Opening(audit) if audit.answer.is_ok() && audit.asked.task.only_opens() => Vec::new(),
             AuditOutcome::Opening(audit) => vec![self.on_opening(context, chain, is_ready, audit)],
             AuditOutcome::Trace(query, answer) => on_trace(context, chain, is_ready, *query, answer),
         }
@@ -344,7 +349,14 @@ impl Audits {
         let bound = chain
             .has_open_rules()
             .then(|| request_time(&context.net, &audit.asked.task));
-        match audit.retry.decide(now, chain.agreed.round, &audit.asked.window, bound) {
+        let (record, window) = (chain.agreed.round, &audit.asked.window);
+        let decision = match Validators::exist(chain) {
+            true => audit.retry.decide_as_validator(now, record, window),
+            false => audit.retry.decide(now, record, window, bound),
+        };
+        // The opener makes no pause once the window has ended.
+        let is_overtime = record >= window.end;
+        match decision {
             RetryDecision::Ask(pause) => {
                 audit.retry.ask_at(now + pause);
                 if !able {
@@ -352,6 +364,9 @@ impl Audits {
                 }
                 let opener = self.opener(context, &audit.asked.task);
                 Next::spawn(async move {
+                    if is_overtime {
+                        tokio::time::sleep(pause).await;
+                    }
                     audit.answer = opener.open(&audit.asked, pause).await;
                     AuditOutcome::Opening(audit)
                 })

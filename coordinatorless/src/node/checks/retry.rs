@@ -132,6 +132,15 @@ impl RetryState {
         self.unanswered >= MAX_UNANSWERED
     }
 
+    /// Decides for a validator. It asks until the window ends, whatever the member does, so that a member cannot make single
+    /// validators give up early. In short rounds, it asks for [`GRACE`].
+    pub fn decide_as_validator(&self, now: Instant, record: Round, window: &OpeningWindow) -> RetryDecision {
+        match record < window.end || now - self.began < GRACE {
+            true => RetryDecision::Ask(self.pause()),
+            false => RetryDecision::Accuse,
+        }
+    }
+
     /// Decides what to do at `now`. `record` is the round of the last decided record. `bound` is the time limit of one
     /// request if the run is open.
     pub fn decide(
@@ -234,6 +243,17 @@ mod tests {
         assert_eq!(then(&[(15, false); 2], 16), TooSlow, "its line has paused");
         assert_eq!(then(&[(4, false); 3], 15), Ask(PAUSE), "three dials have failed");
         assert_eq!(then(&[(15, false); 3], 11), Accuse, "it has stopped");
+    }
+
+    #[test]
+    fn a_validator_reports_a_missing_opening_only_when_the_window_and_the_grace_are_over() {
+        let began = Instant::now();
+        let mut retry = RetryState::new(began, Round(10));
+        (0..3).for_each(|_| retry.failed(true));
+        let after = |secs, record| retry.decide_as_validator(began + Duration::from_secs(secs), Round(record), &WINDOW);
+        assert_eq!(after(600, 15), Ask(FIRST_PAUSE), "a refusal ends nothing");
+        assert_eq!(after(9, 16), Ask(FIRST_PAUSE), "rounds are short");
+        assert_eq!(after(10, 16), Accuse);
     }
 
     #[test]

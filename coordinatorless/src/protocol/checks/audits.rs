@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::extra_audits::ExtraAudits;
+use crate::chain::TrainingTask;
 use crate::chain::audits::{self, AuditTask, Dispute, Key};
+use crate::chain::validators::Validators;
 use crate::protocol::context::{Context, Outbox};
 use crate::protocol::event::Effect;
 use crate::types::*;
@@ -12,6 +14,9 @@ use crate::types::*;
 const ANSWER_TIME: Micros = 3 * SECOND;
 /// It stays for them at most so long in all, because Docker gives ten seconds.
 const MAX_STAY: Micros = 6 * SECOND;
+
+/// A member whose opening this peer fetches, with the proof that this peer may replay it.
+type Selected = (PeerId, Option<SortitionProof>);
 
 #[derive(Default)]
 pub(in crate::protocol) struct Audits {
@@ -27,8 +32,8 @@ pub(in crate::protocol) struct Audits {
     /// The started audits that have ended, with or without a verdict.
     done: BTreeSet<Key>,
     /// The members that sortition (a private random draw) selected this peer to audit, and those of its extra audits, by branch
-    /// and round. No other peer can compute this selection.
-    selected: BTreeMap<(Branch, Round), Vec<(PeerId, SortitionProof)>>,
+    /// and round. No other peer can compute this selection. A validator also lists all other members, without a proof (R56).
+    selected: BTreeMap<(Branch, Round), Vec<Selected>>,
     extra: ExtraAudits,
     /// The audits that may still be running, by slot, member and draw. Each says whether a rollback has made its result useless.
     is_stale: BTreeMap<(Slot, PeerId, u8), bool>,
@@ -86,6 +91,13 @@ impl Audits {
         let drawn_in = |key: &Key| ctx.chain.leaves_drawn_in(&ctx.config, key.0);
         let needs_record = |key: &Key| ctx.samples_audits && drawn_in(key) > ctx.chain.agreed.round;
         self.started.difference(&self.done).any(|key| !needs_record(key))
+    }
+
+    /// Whether this peer is a validator that has not finished the audits of an earlier round. It then begins no training, and the
+    /// round waits for it until the deadline. Missing openings count too, or the wait would tell a member that it is drawn.
+    pub fn is_behind(&self, ctx: &Context) -> bool {
+        let mut running = self.started.difference(&self.done);
+        Validators::exist(&ctx.chain) && running.any(|(round, ..)| *round < ctx.chain.agreed.round)
     }
 
     pub fn on_leave(&mut self, ctx: &Context) {
@@ -170,13 +182,15 @@ impl Audits {
                 for member in decided.record.contributions.iter().map(|one| one.member) {
                     let is_selected = |lot| drawn.selects(&me, &member, lot);
                     let lot = ctx.vrf.prove_selection(&auditable.seed, round, &member, is_selected);
-                    selected.extend(lot.map(|lot| (member, lot)));
+                    if lot.is_some() || (Validators::exist(chain) && member != me) {
+                        selected.push((member, lot));
+                    }
                 }
                 let prove = |member: &PeerId| ctx.vrf.prove_selection(&auditable.seed, round, member, |_| true);
                 let lots: Vec<PeerId> = selected.iter().map(|(member, _)| *member).collect();
                 let rank = |member: &PeerId| prove(member).map(|lot| Hash::of(&lot.output));
                 for member in self.extra.choose(chain, &ctx.config, &me, auditable, &lots, rank) {
-                    selected.extend(prove(&member).map(|lot| (member, lot)));
+                    selected.extend(prove(&member).map(|lot| (member, Some(lot))));
                 }
             }
             self.selected.insert((branch, round), selected);
@@ -197,9 +211,12 @@ impl Audits {
                 auditable.is_some_and(|one| !one.is_audited_by(*member, me)) && !is_disputed(*round, *member)
             });
             open.filter_map(move |(member, lot)| {
-                let task = audit_task(ctx, *round, member)?;
+                let task = match lot {
+                    Some(_) => audit_task(ctx, *round, member)?,
+                    None => opening_task(ctx, *round, member)?,
+                };
                 let task = AuditTask {
-                    selection: Some(lot.clone()),
+                    selection: lot.clone(),
                     ..task
                 };
                 Some(((*round, *member, 0, me), task))
@@ -246,6 +263,30 @@ fn audit_task(ctx: &Context, round: Round, member: &PeerId) -> Option<AuditTask>
     Some(AuditTask {
         work: before.training_task(&ctx.config, member, 0),
         contribution: contributions.find(|one| one.member == *member)?.clone(),
+        draw: 0,
+        leaf_seed: [0; 32],
+        selection: None,
+        accusation: None,
+    })
+}
+
+/// Returns the task to fetch a member's opening. It names no batches, because computing them for every member would take long.
+fn opening_task(ctx: &Context, round: Round, member: &PeerId) -> Option<AuditTask> {
+    let (before, decided) = ctx.history.get(&round)?;
+    let contribution = decided.record.contributions.iter().find(|one| one.member == *member)?;
+    let work = TrainingTask {
+        branch: decided.record.slot.branch,
+        round,
+        parent: before.agreed.record,
+        batches: Vec::new(),
+        tokens_seen: before.model_tokens(),
+        seed: before.agreed.seed,
+        accumulator: contribution.commit.accumulator_before,
+        until: 0,
+    };
+    Some(AuditTask {
+        work,
+        contribution: contribution.clone(),
         draw: 0,
         leaf_seed: [0; 32],
         selection: None,

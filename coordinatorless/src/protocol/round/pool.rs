@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use crate::chain::members::MemberStatus;
 use crate::chain::rules::MAX_EVIDENCE;
 use crate::chain::statements::signing_address;
+use crate::chain::validators::Validators;
 use crate::chain::{audits, guests, subject};
 use crate::pass::Guest;
 use crate::protocol::context::{Context, Outbox};
@@ -207,7 +208,11 @@ impl Pool {
         if !ctx.rules().keeps_verdicts() && is_early(ctx, &signed) {
             return;
         }
-        let is_full = || self.verdicts.len() >= MAX_WAITING.max(4 * ctx.chain.limits(&ctx.config).verdicts);
+        // The few validators have one verdict for each claim, and a lying one must not use up the room of the others.
+        let is_full = || {
+            !Validators::exist(&ctx.chain)
+                && self.verdicts.len() >= MAX_WAITING.max(4 * ctx.chain.limits(&ctx.config).verdicts)
+        };
         if self.verdicts.contains_key(&key) || is_full() || !ctx.chain.awaits_verdict(ctx.rules(), &signed) {
             return;
         }

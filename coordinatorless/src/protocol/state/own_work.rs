@@ -15,7 +15,8 @@ impl State {
         let abstains = self.wanted_leader().is_some() || self.electorate.censorship.stops_attendance(&self.ctx);
         if trains && !abstains && !self.ctx.observing && !self.ctx.is_waiting && !self.regrouping.is_recovering() {
             self.publish_commit();
-            if self.logged_commit().is_none() && !self.ctx.is_server && self.awaited_voters(self.ctx.now).is_empty() {
+            let is_free = !self.ctx.is_server && !self.audits.is_behind(&self.ctx);
+            if self.logged_commit().is_none() && is_free && self.awaited_voters(self.ctx.now).is_empty() {
                 self.training.train(&self.ctx, &mut self.out);
             }
         }
