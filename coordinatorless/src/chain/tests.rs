@@ -17,6 +17,7 @@ mod settings;
 mod speeds;
 mod statements;
 mod strangers;
+mod validators;
 
 use std::collections::BTreeSet;
 

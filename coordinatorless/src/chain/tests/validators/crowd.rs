@@ -1,0 +1,295 @@
+//! A crowd of strangers beside four validators, record by record. The chain's own code admits the keys, assigns the batches, draws
+//! the audits and keeps the ledger. Nobody signs anything, and every replay ends in time.
+
+use std::collections::BTreeMap;
+
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha12Rng;
+
+use super::*;
+use crate::chain::audits::{key, trace_request_deadline};
+use crate::chain::border::Entries;
+use crate::chain::lottery::{Proof, ROW_OPERATIONS, WINNERS};
+use crate::chain::open::places::{Application, SignedApplication};
+
+const UNSIGNED: Signature = Signature([0; 64]);
+
+/// The steps that a GPU takes in a round.
+const STEPS: u64 = 60;
+const DAY: u64 = 240;
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Conduct {
+    Honest,
+    /// Works for so many rounds, invents the next three, and takes a new key.
+    LiesAndLeaves(u64),
+    /// Works for so many rounds, invents and hides two, invents one that it opens, and takes a new key.
+    Hides(u64),
+}
+
+struct Machine {
+    conduct: Conduct,
+    /// The rounds of each day in which it is on, from the first one.
+    shift: (u64, u64),
+    /// Its keys, the present one last.
+    keys: Vec<PeerId>,
+    /// The steps that it has really computed, for training and in tests.
+    trained: u64,
+    tested: u64,
+}
+
+struct Crowd {
+    run: Run,
+    rng: ChaCha12Rng,
+    machines: Vec<Machine>,
+    /// The validators that audit. The others lie or are away.
+    auditors: usize,
+    verdicts: Vec<SignedVerdict>,
+}
+
+impl Crowd {
+    fn new(seed: u64, auditors: usize, machines: impl Iterator<Item = (Conduct, (u64, u64))>) -> Self {
+        let (mut run, mut rng) = (validated(4), ChaCha12Rng::seed_from_u64(seed));
+        let config = &mut run.config;
+        config.genesis.truncate(4);
+        (config.membership.max_quota, config.storage.max_contribution_bytes) = (STEPS, 1 << 20);
+        (config.rewards.vesting_rounds, config.rewards.nominal_round_secs) = (2 * DAY, 360);
+        (config.verification.verdict_rounds, config.nonce) = (10, seed.to_string());
+        run.chain = ChainState::genesis(config);
+        let machine = |(conduct, shift)| Machine {
+            conduct,
+            shift,
+            keys: vec![PeerId(rng.random())],
+            trained: 0,
+            tested: 0,
+        };
+        Self {
+            machines: machines.map(machine).collect(),
+            verdicts: Vec::new(),
+            auditors,
+            run,
+            rng,
+        }
+    }
+
+    fn play_round(&mut self) {
+        let (chain, config) = (&self.run.chain, &self.run.config);
+        let (slot, assignment) = (chain.next_slot(), chain.assignment(config));
+        let (is_test, batch) = (chain.is_test(config), config.data.batch_tokens());
+        let join = Join {
+            slot,
+            vrf_key: [0; 32],
+            signer: Address::default(),
+            payout_address: String::new(),
+        };
+        let (mut changes, mut results, mut asks) = (Vec::new(), Vec::new(), false);
+        let mut work = BTreeMap::new();
+        for machine in &mut self.machines {
+            let id = *machine.keys.last().unwrap();
+            let rounds = chain.ledger.get(&id).map_or(0, |account| account.rounds);
+            let (finding, is_done) = match machine.conduct {
+                Conduct::LiesAndLeaves(from) if rounds >= from => (Finding::Mismatch, rounds >= from + 3),
+                Conduct::Hides(from) if rounds >= from + 2 => (Finding::Mismatch, rounds >= from + 3),
+                Conduct::Hides(from) if rounds >= from => (Finding::NotOpened, false),
+                _ => (Finding::Match, false),
+            };
+            let is_on = (slot.round.0 + DAY - machine.shift.0) % DAY < machine.shift.1;
+            if is_done || chain.is_convicted(&id) {
+                machine.keys.push(PeerId(self.rng.random()));
+            }
+            if !is_on || machine.keys.last() != Some(&id) {
+                changes.extend(
+                    chain
+                        .is_active(&id)
+                        .then_some(Change::Leave(Leave { slot }, id, UNSIGNED)),
+                );
+            } else if is_test && chain.needs_test(config, &id) {
+                let operations = u128::from(STEPS * batch * config.rewards.flops_per_token);
+                let proof = Proof {
+                    rows: operations.div_ceil(ROW_OPERATIONS) as u64,
+                    winners: [0; WINNERS],
+                };
+                results.push(SignedApplication {
+                    applicant: id,
+                    application: Application {
+                        join: join.clone(),
+                        proof,
+                    },
+                    signature: UNSIGNED,
+                });
+                machine.tested += STEPS;
+            } else if chain.must_apply(config, &id) {
+                asks = true;
+            } else if !chain.is_active(&id) {
+                changes.push(Change::Join(join.clone(), id, UNSIGNED));
+            } else if let steps @ 1.. = assignment.quota(&id) {
+                machine.trained += steps * u64::from(finding == Finding::Match);
+                work.insert(id, (steps * batch, finding));
+            }
+        }
+
+        let contribution = |(member, (tokens, _)): (&PeerId, &(u64, Finding))| Contribution {
+            member: *member,
+            commit: Commit {
+                tokens: *tokens,
+                ..chain.empty_commit(Hash::default())
+            },
+            signature: UNSIGNED,
+        };
+        // Reports of missing openings come as late as matches.
+        let is_due = |one: &mut SignedVerdict| {
+            one.verdict.finding == Finding::Mismatch
+                || chain.agreed.round > trace_request_deadline(&config.verification, one.verdict.slot.round)
+        };
+        let mut verdicts: Vec<SignedVerdict> = self.verdicts.extract_if(.., is_due).collect();
+        verdicts.retain(|one| chain.awaits_verdict(chain.rules(config), one));
+        verdicts.sort_by_key(key);
+        let draft = Draft {
+            parent_view: 0,
+            changes: Vec::new(),
+            contributions: work.iter().map(contribution).collect(),
+            model_root: Hash::default(),
+            verdicts,
+            evidence: Vec::new(),
+            speeds: Vec::new(),
+            beacon: Beacon {
+                proposer: PeerId::default(),
+                view: 0,
+                output: self.rng.random(),
+                proof: UNSIGNED,
+            },
+            recovered: None,
+        };
+        let entries = Entries {
+            membership: changes.iter().take(chain.limits(config).changes).collect(),
+            applications: (is_test || (asks && chain.can_call_test(config))).then_some(results),
+            ..Entries::default()
+        };
+        self.run.chain = chain.advance(config, &chain.draft(config, draft), entries).0;
+        self.audit(slot, &work);
+    }
+
+    /// Lets the honest validators audit the last round, and vote in disputes.
+    fn audit(&mut self, slot: Slot, work: &BTreeMap<PeerId, (u64, Finding)>) {
+        let chain = &self.run.chain;
+        let drawn = chain.selection(&self.run.config, chain.auditable(slot.round).unwrap());
+        for auditor in self.run.keys[..self.auditors].iter().map(Keys::id) {
+            let is_found = |(id, (_, finding)): &(&PeerId, &(u64, Finding))| {
+                *finding == Finding::NotOpened || drawn.selects(&auditor, id, self.rng.random())
+            };
+            let audits = work
+                .iter()
+                .filter(is_found)
+                .map(|(id, (_, finding))| (slot.round, *id, 0, *finding));
+            let disputes = chain
+                .agreed
+                .disputes
+                .iter()
+                .map(|open| (open.round, open.member, 1, Finding::Mismatch));
+            self.verdicts.extend(
+                audits
+                    .chain(disputes)
+                    .map(|(round, member, draw, finding)| SignedVerdict {
+                        auditor,
+                        verdict: Verdict {
+                            slot: Slot { round, ..slot },
+                            member,
+                            draw,
+                            selection: None,
+                            finding,
+                            distance_nanos: 0,
+                            replay_proof: None,
+                        },
+                        signature: UNSIGNED,
+                    }),
+            );
+        }
+    }
+
+    /// Switches all machines off, and plays on until all points that they keep must be final.
+    fn close(&mut self, rounds: u64) {
+        self.machines.iter_mut().for_each(|machine| machine.shift.1 = 0);
+        (0..rounds).for_each(|_| self.play_round());
+    }
+
+    fn points(&self, machine: &Machine, part: fn(&ledger::Account) -> u128) -> f64 {
+        let accounts = machine.keys.iter().filter_map(|id| self.run.chain.ledger.get(id));
+        accounts.map(part).sum::<u128>() as f64
+    }
+}
+
+/// Returns the cheats' pay for a step that they have really trained, as a multiple of the honest pay. Tests cost them nothing here.
+fn gain(conduct: Conduct, auditors: usize, seeds: std::ops::Range<u64>) -> f64 {
+    let mut sums = [[0.0; 2]; 2];
+    for seed in seeds {
+        let machines = (0..20).map(|at| (if at < 2 { Conduct::Honest } else { conduct }, (0, DAY)));
+        let mut crowd = Crowd::new(seed, auditors, machines);
+        (0..150).for_each(|_| crowd.play_round());
+        crowd.close(21);
+        for machine in &crowd.machines {
+            let is_honest = machine.conduct == Conduct::Honest;
+            assert!(!is_honest || crowd.points(machine, |one| one.slashed + one.unpaid) == 0.0);
+            let sum = &mut sums[usize::from(is_honest)];
+            sum[0] += crowd.points(machine, |one| one.vested + one.provisional_points());
+            sum[1] += machine.trained as f64;
+        }
+    }
+    let [cheats, honest] = sums;
+    cheats[0] / cheats[1].max(1.0) / (honest[0] / honest[1])
+}
+
+#[test]
+fn cheats_with_nine_tenths_of_the_machines_gain_nothing_by_leaving_or_hiding() {
+    for conduct in [
+        Conduct::LiesAndLeaves(0),
+        Conduct::LiesAndLeaves(12),
+        Conduct::Hides(12),
+    ] {
+        let gain = gain(conduct, 3, 0..2);
+        assert!(gain <= 1.05, "{conduct:?}: {gain}");
+    }
+}
+
+#[test]
+#[ignore = "nightly"]
+fn no_cheat_gains_even_if_one_validator_lies_and_another_is_away() {
+    for auditors in [4, 3, 2] {
+        for from in [0, 3, 12, 40] {
+            for conduct in [Conduct::LiesAndLeaves(from), Conduct::Hides(from)] {
+                let gain = gain(conduct, auditors, 0..10);
+                println!("{auditors} auditors, {conduct:?}: {gain:.3}");
+                assert!(gain <= 1.05, "{auditors} auditors, {conduct:?}: {gain}");
+            }
+        }
+    }
+}
+
+#[test]
+#[ignore = "nightly"]
+fn volunteers_of_all_time_zones_get_the_shares_of_their_work_within_54_hours() {
+    let hours = 8;
+    let shifts = (0..128).map(|at| (Conduct::Honest, (at * DAY / 128, hours * DAY / 24)));
+    let mut crowd = Crowd::new(hours, 4, shifts);
+    (0..7 * DAY).for_each(|_| crowd.play_round());
+    crowd.close(54 * DAY / 24);
+    let total = |part: &dyn Fn(&Machine) -> f64| crowd.machines.iter().map(part).sum::<f64>();
+    let (points, steps) = (
+        total(&|one| crowd.points(one, |one| one.vested)),
+        total(&|one| one.trained as f64),
+    );
+    for machine in &crowd.machines {
+        assert_eq!(
+            crowd.points(machine, |one| one.provisional_points() + one.unpaid + one.slashed),
+            0.0
+        );
+        let share = crowd.points(machine, |one| one.vested) / points / (machine.trained as f64 / steps);
+        assert!((share - 1.0).abs() <= 0.02, "{hours} hours: {share}");
+    }
+    let online = (128 * 7 * hours * DAY / 24 * STEPS) as f64;
+    let tests = total(&|one| one.tested as f64);
+    println!(
+        "{hours} hours: {:.3} of the time is training, and {:.3} tests",
+        steps / online,
+        tests / online
+    );
+}
