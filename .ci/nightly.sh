@@ -185,6 +185,9 @@ nightly_simulations() {
   for scenario in friends private open; do
     twice "absences-$scenario" sim "coordinatorless/scenarios/absences/$scenario.toml" --seeds 1000 --protocol "$newest"
   done
+  for scenario in four seven storm cheats replaced slow_lines; do
+    once "validators-$scenario" sim "coordinatorless/scenarios/validators/$scenario.toml" --seeds 100
+  done
   once storm sim coordinatorless/scenarios/storm.toml --seeds 10000
   once storm-of-liars sim coordinatorless/scenarios/storm_of_liars.toml --seeds 10000
   for protocol in $(seq 16 "$newest"); do

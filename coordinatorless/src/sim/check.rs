@@ -4,10 +4,12 @@ mod finality;
 mod pay;
 mod slices;
 mod steering;
+mod validators;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::finality::{Finality, NO_SMALL_RULER, NOBODY_BANNED, ONE_SEQUENCE, STILL_CHECKING};
+use self::validators::{HONEST_WORK_PAID, INVENTIONS_UNPAID, ONE_HISTORY};
 use crate::chain::ChainState;
 use crate::chain::border::Entries;
 use crate::chain::electorate::reclaim::Mandate;
@@ -88,7 +90,10 @@ const AMENDED_AS_PLANNED: &str = "amendments pass or fail as the scenario plans"
 const SUMMER_PUNISHED: &str = "a wrong sum with an honest fellow summer is punished";
 const NO_TAKEOVER: &str = "liars need a third of the hardware for a third of the votes";
 /// The invariants of a run that ends, is amended, or has lying summers or machines. Other runs' reports leave them out.
-const OF_SOME_RUNS: [&str; 17] = [
+const OF_SOME_RUNS: [&str; 20] = [
+    ONE_HISTORY,
+    HONEST_WORK_PAID,
+    INVENTIONS_UNPAID,
     NO_SMALL_RULER,
     ONE_SEQUENCE,
     STILL_CHECKING,
@@ -142,6 +147,8 @@ pub(super) struct Checker {
     /// Whether liars have held a third of the weight (voting power) or more. From then on, rounds may go wrong, but final
     /// decisions must not.
     pub too_many_liars: bool,
+    /// Whether the run has validators. Its promise then holds whatever hardware the liars have.
+    pub has_validators: bool,
     finality: Finality,
     pub violations: Vec<Violation>,
 }

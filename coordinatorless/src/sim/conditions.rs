@@ -9,7 +9,8 @@ use super::scenario::{Scenario, ScenarioError};
 use super::script::Script;
 use super::slices::SliceTrouble;
 use crate::config::scale::ScaleConfig;
-use crate::config::{OLDEST_PROTOCOL, Rules, is_continued};
+use crate::config::steering::keys;
+use crate::config::{AgreedConfig, OLDEST_PROTOCOL, Rules, RunConfig, is_continued};
 use crate::spread::MAX_SHARD;
 
 /// The conditions under which a scenario runs.
@@ -53,6 +54,9 @@ pub struct Conditions {
     /// With this table, the invariants of final decisions are checked under every protocol.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub absences: Option<Absences>,
+    /// The founders that are the run's first validators (R52). The run is then open, and halts without their quorum.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub validators: Vec<usize>,
 }
 
 /// The peers' hardware. A machine does one job at a time, a replay takes as long as training, and invented work takes no time.
@@ -103,6 +107,7 @@ impl Default for Conditions {
             wait_secs: None,
             absence_secs: None,
             absences: None,
+            validators: Vec::new(),
         }
     }
 }
@@ -141,6 +146,7 @@ impl Conditions {
             "wait_secs",
             "absence_secs",
             "absences",
+            "validators",
         ]
         .into_iter()
         .filter_map(|key| file.remove_entry(key));
@@ -199,6 +205,16 @@ impl Conditions {
                 return refuse("lines", format!("{lines:?}"), expected);
             }
         }
+        // The caller reports a scenario that cannot be read.
+        if let Ok(scenario) = file.clone().try_into::<Scenario>()
+            && let Err(why) = conditions.check_validators(&scenario)
+        {
+            return refuse(
+                "validators",
+                format!("{:?}, but {why}", conditions.validators),
+                "founders, with settings that suit validators",
+            );
+        }
         if let Some(machines) = &conditions.machines {
             let peers = file.get("peers").and_then(|peers| peers.clone().try_into().ok());
             let (peers, mut seen) = (peers.unwrap_or(Scenario::default().peers), BTreeSet::new());
@@ -216,6 +232,31 @@ impl Conditions {
             }
         }
         Ok(conditions)
+    }
+
+    fn check_validators(&self, scenario: &Scenario) -> Result<(), String> {
+        if self.validators.is_empty() {
+            return Ok(());
+        }
+        let mut config = scenario.config(self.protocol);
+        self.appoint_validators(scenario, &mut config)?;
+        AgreedConfig::read(config.to_canonical_toml().as_bytes(), None)
+            .map(drop)
+            .map_err(|error| error.to_string())
+    }
+
+    /// Adds the validators to a run's settings, if there are any.
+    pub(super) fn appoint_validators(&self, scenario: &Scenario, config: &mut RunConfig) -> Result<(), String> {
+        if !self.validators.is_empty() {
+            let set = [
+                (keys::VALIDATORS, scenario.ids(&self.validators).to_string()),
+                (keys::OPEN, (!self.private).to_string()),
+                ("training.steering.absence_secs", "0".to_owned()),
+                ("membership.on_quorum_loss", "'halt'".to_owned()),
+            ];
+            *config = config.with(&set.map(|(key, value)| (key.to_owned(), value)))?;
+        }
+        Ok(())
     }
 
     /// Writes a scenario with these conditions as TOML.

@@ -243,6 +243,12 @@ impl Scenario {
         Keys::new(secret, self.scheme())
     }
 
+    /// The ids of these peers, as a setting has them.
+    pub(super) fn ids(&self, peers: &[usize]) -> toml::Value {
+        let ids: Vec<String> = peers.iter().map(|peer| self.keys(*peer).id().to_string()).collect();
+        ids.into()
+    }
+
     /// The configuration of the run. Every peer that does not join later is one of the first members (the genesis),
     /// with weight (voting power) 1.
     pub(super) fn config(&self, protocol: u16) -> RunConfig {

@@ -33,7 +33,7 @@ pub struct Planned {
     /// The peer that proposes it. By default the first steward does.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub author: Option<usize>,
-    /// Full keys of settings, with their values.
+    /// Full keys of settings, with their values. Validators are named by their indices.
     pub set: toml::Table,
     /// The round whose model comes back.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -31,6 +31,7 @@ mod speeds;
 mod spreading;
 mod steering;
 mod turns;
+mod validators;
 
 /// The conditions of a new run with electors.
 pub(super) fn today() -> Conditions {

@@ -21,6 +21,7 @@
 //! | `liars` | peers that attack the run |
 //! | `gathering` | a founder that waits for members |
 //! | `users` | amendments and votes |
+//! | `validators` | the openings that validators hold, and their promise |
 //! | `liveness` | measures how soon peers notice a crash |
 
 #[cfg(test)]
@@ -43,6 +44,7 @@ mod spreading;
 mod transfers;
 mod usage;
 mod users;
+mod validators;
 mod work;
 
 use std::cmp::Reverse;
@@ -106,6 +108,8 @@ struct Disk {
     /// The peer's own traces (loss and gradient norm of each training step), and the auditors that got them.
     traces: Traces,
     excerpts: BTreeMap<Round, Excerpt>,
+    /// The contributions whose openings this validator has fetched, by their blobs.
+    openings: BTreeSet<Hash>,
     /// The number of the first heartbeat after the last start. Later heartbeats have higher numbers.
     sequence: u64,
     logbook: Logbook,
@@ -377,6 +381,8 @@ impl World {
         if conditions.private {
             config.invite_by_founders();
         }
+        let appointed = conditions.appoint_validators(scenario, &mut config);
+        appointed.unwrap_or_else(|why| unreachable!("these settings have the right types: {why}"));
         let config = Arc::new(config);
         let genesis: BTreeSet<PeerId> = config.genesis.iter().map(|member| member.id).collect();
         let peers: Vec<Peer> = (0..scenario.peers)
@@ -520,8 +526,16 @@ impl World {
                     Some(_) => self.checker.check_ended(at, round, self.is_there(at)),
                     None => self.checker.check_progress(at, round, goal),
                 }
-                self.checker
-                    .check_paid(at, &self.config, state.chain(), &self.scenario.faults);
+                match self.checker.has_validators {
+                    true => {
+                        let (honest, invented) =
+                            (self.lacking_pay(state.chain()), self.pay_for_inventions(state.chain()));
+                        self.checker.check_validated_pay(at, round, honest, invented);
+                    }
+                    false => self
+                        .checker
+                        .check_paid(at, &self.config, state.chain(), &self.scenario.faults),
+                }
                 if !self.users.script.amendments.is_empty() {
                     self.checker.check_planned(at, round, self.unexpected_amendment(at));
                 }

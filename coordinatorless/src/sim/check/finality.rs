@@ -61,7 +61,7 @@ impl Checker {
 
     /// Checks that the members which have done this `deed` have a `share` of at least a third of the work.
     pub fn check_decided_by(&mut self, peer: usize, round: Round, share: f64, deed: &str) {
-        if self.finality.protects_absent {
+        if self.finality.protects_absent && !self.has_validators {
             let broken = (3.0 * share < 1.0).then(|| format!("members with {:.0}% have {deed}", 100.0 * share));
             self.require(NO_SMALL_RULER, peer, round, broken);
         }

@@ -15,7 +15,11 @@ impl Checker {
     pub fn check_convicted(&mut self, peer: usize, state: &ChainState) {
         for (summer, (round, due)) in std::mem::take(&mut self.wrong_sums) {
             let member = state.member(&summer);
-            if member.is_none_or(|one| one.status == MemberStatus::Banned || one.weightless_until > round) {
+            // A validator is never banned.
+            let is_convicted = state.ledger.get(&summer).is_some_and(|one| one.convicted > Round(0));
+            if is_convicted
+                || member.is_none_or(|one| one.status == MemberStatus::Banned || one.weightless_until > round)
+            {
                 self.count(SUMMER_PUNISHED);
             } else if state.agreed.round >= due {
                 let trace = format!("the wrong sum of {summer} in round {round} has had no consequence");

@@ -87,6 +87,9 @@ impl World {
                 self.check_liars_weight(at, round, &state.voters());
                 self.check_sums(at, &decided, &state);
                 self.checker.check_record(at, &decided);
+                let stored = self.peers[at].disk.states.get(&round);
+                let replaces = stored.is_some_and(|old| old.agreed.record != state.agreed.record);
+                self.checker.check_history(at, &self.config, &state, replaces);
                 self.check_amended(at, &decided, &state);
                 self.check_accepted(at, &state);
                 if let Some(before) = self.peers[at].disk.states.get(&round.previous()) {

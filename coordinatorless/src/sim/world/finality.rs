@@ -9,6 +9,10 @@ use crate::types::PeerId;
 
 impl World {
     pub(super) fn watch_finality(&mut self, conditions: &Conditions) {
+        if !conditions.validators.is_empty() {
+            self.checker.has_validators = true;
+            return self.checker.watch_finality(0.0, true);
+        }
         let all: f64 = (0..self.peers.len()).map(|at| self.speed(at)).sum();
         let lying: f64 = self.liars.peers().map(|at| self.speed(at)).sum();
         // A scenario that sets the time of a lapse is about members that stay away for longer.

@@ -102,7 +102,7 @@ impl World {
 
     /// Checks the liars' weight (voting power). Once they have a third or more, only the invariants of final decisions are promised.
     pub(super) fn check_liars_weight(&mut self, at: usize, round: Round, voters: &Voters) {
-        if self.is_faulty(at) {
+        if self.is_faulty(at) || self.checker.has_validators {
             return;
         }
         let faulty = self.liars.peers().chain(self.duplicates.keys().copied());

@@ -8,6 +8,7 @@ use crate::chain::ChainState;
 use crate::chain::amendments::{Amendment, Ballot};
 use crate::chain::branches::branch_base;
 use crate::chain::charter::Restore;
+use crate::config::steering::keys;
 use crate::protocol::step::Input;
 use crate::protocol::{Consent, OpenAmendment};
 use crate::sim::script::{Planned, Script};
@@ -137,7 +138,10 @@ impl World {
         amendment.set = planned
             .set
             .iter()
-            .map(|(key, value)| (key.clone(), value.to_string()))
+            .map(|(key, value)| match value.clone().try_into::<Vec<usize>>() {
+                Ok(peers) if key == keys::VALIDATORS => (key.clone(), self.scenario.ids(&peers).to_string()),
+                _ => (key.clone(), value.to_string()),
+            })
             .collect();
         if let Some(round) = planned.restore.map(Round) {
             let disk = &self.peers[at].disk;

@@ -10,6 +10,7 @@ use crate::chain::receipts::{Excerpt, ReceiptRequest};
 use crate::chain::trace_proof::{
     self, MAX_UNANSWERED, OpeningWindow, ReplayCommitment, TRACE_TIMEOUT, TraceCheck, TraceRequest, TraceResponse,
 };
+use crate::chain::validators::Validators;
 use crate::protocol::event::{EncodedUpdate, Event};
 use crate::protocol::step::Input;
 use crate::sim::adversary::audits;
@@ -131,6 +132,9 @@ impl World {
         let is_late =
             task.draw == 0 && chain.leaves_drawn_in(&self.config, round) == round && chain.agreed.round > round;
         let is_running = |of: usize| self.peers[of].state.is_some();
+        if Validators::exist(chain) {
+            return self.request_opening_in(SECOND / 20, at, task, window);
+        }
         if is_late && !self.processes(&task.contribution.member).any(is_running) {
             return;
         }
@@ -180,6 +184,9 @@ impl World {
         if self.samples_audits && round < chain.leaves_drawn_in(&self.config, task.work.round) {
             return self.request_opening_in(SECOND / 20, at, task, window);
         }
+        if Validators::exist(chain) {
+            return self.fetch_opening(at, task, window);
+        }
         let member = task.contribution.member;
         let processes: Vec<usize> = self.processes(&member).collect();
         for of in &processes {
@@ -202,7 +209,7 @@ impl World {
         self.request_opening_in(SECOND, at, task, window);
     }
 
-    fn request_opening_in(&mut self, pause: Micros, at: usize, task: AuditTask, window: OpeningWindow) {
+    pub(super) fn request_opening_in(&mut self, pause: Micros, at: usize, task: AuditTask, window: OpeningWindow) {
         let (life, task) = (self.peers[at].life, Box::new(task));
         self.push(
             self.now + pause,
@@ -216,7 +223,7 @@ impl World {
     }
 
     /// Replays a member's round, once the auditor has its accumulators.
-    fn replay(&mut self, at: usize, task: AuditTask) {
+    pub(super) fn replay(&mut self, at: usize, task: AuditTask) {
         let (slot, member) = (task.contribution.commit.slot, task.contribution.member);
         let is_same_work = self.is_same_work(at, &task);
         self.check_settings(at, &task.contribution.commit);
@@ -234,7 +241,7 @@ impl World {
             steps
         };
         let Some(end) = self.end_of_replay(at, &task, computed) else {
-            return;
+            return self.drop_audit(at, (slot, member, task.draw));
         };
         // An auditor that skipped the replay can only guess the trace (loss and gradient norm of each training step).
         let trace = match lazy {
@@ -351,7 +358,7 @@ impl World {
                 (verdict.finding, verdict.replay_proof) = (Finding::TraceWithheld, Some(*proof))
             }
             (TraceCheck::Invalid, _) if asked_in_time && silent => verdict.finding = Finding::TraceWithheld,
-            _ => return,
+            _ => return self.drop_audit(at, (slot, member, verdict.draw)),
         }
         self.event(at, life, Event::Audited(verdict));
     }

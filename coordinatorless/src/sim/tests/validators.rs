@@ -1,0 +1,111 @@
+//! Runs with validators. The digests' test plays two seeds of every file in `scenarios/validators`.
+
+use super::*;
+use crate::config::scale::ScaleConfig;
+
+/// Four validators, and so many strangers.
+fn with_strangers(strangers: usize) -> (Conditions, Scenario) {
+    let conditions = Conditions {
+        validators: vec![0, 1, 2, 3],
+        ..today()
+    };
+    let scenario = Scenario {
+        peers: 4 + strangers,
+        vesting_rounds: 1500,
+        faults: vec![fault(1.0, &Vec::from_iter(4..4 + strangers), FaultKind::Join)],
+        ..Scenario::default()
+    };
+    (conditions, scenario)
+}
+
+#[track_caller]
+fn played(conditions: &Conditions, scenario: &Scenario) -> Measured {
+    let measured = measure(conditions, scenario);
+    assert!(measured.report.ok, "{:#?}", measured.report.violations);
+    measured
+}
+
+/// The share of the rounds after round 12 that count the work of these peers.
+fn counted(measured: &Measured, scenario: &Scenario, peers: std::ops::Range<usize>) -> f64 {
+    let ids: Vec<_> = peers.map(|peer| scenario.keys(peer).id()).collect();
+    let records = &measured.records[12..];
+    let work = records.iter().flat_map(|one| &one.record.contributions);
+    work.filter(|one| ids.contains(&one.member)).count() as f64 / (ids.len() * records.len()) as f64
+}
+
+#[test]
+fn the_run_goes_on_without_one_validator_and_waits_without_two() {
+    let rounds_by = |crashed: &[usize]| {
+        let (conditions, mut scenario) = with_strangers(2);
+        scenario.faults.push(fault(20.0, crashed, FaultKind::Crash));
+        (scenario.rounds, scenario.limit_secs) = (1000, 200.0);
+        measure(&conditions, &scenario).records.len()
+    };
+    let (one_away, two_away) = (rounds_by(&[3]), rounds_by(&[2, 3]));
+    assert!(one_away > two_away + 15, "{one_away} and {two_away}");
+
+    let (conditions, mut scenario) = with_strangers(2);
+    scenario.faults.extend([
+        fault(20.0, &[2, 3], FaultKind::Crash),
+        fault(400.0, &[2, 3], FaultKind::Restart),
+    ]);
+    scenario.rounds = two_away as u64 + 5;
+    let report = played(&conditions, &scenario).report;
+    assert!(report.virtual_secs > 400.0, "{}", report.virtual_secs);
+}
+
+#[test]
+fn the_checker_reports_the_broken_promise_if_half_of_the_validators_lie() {
+    let (mut conditions, mut scenario) = with_strangers(2);
+    conditions.end_tokens = Some(300_000);
+    scenario.limit_secs = 600.0;
+    scenario.liars = vec![Liars {
+        kind: LiarKind::FalseAccuser,
+        peers: vec![2, 3],
+    }];
+    let violations = measure(&conditions, &scenario).report.violations;
+    assert!(
+        violations
+            .iter()
+            .any(|one| one.invariant == "with validators, honest work is paid"),
+        "{violations:#?}"
+    );
+}
+
+#[test]
+fn members_on_slow_lines_count_beside_a_lying_proposer() {
+    let (conditions, scenario) = read_file("validators/slow_lines");
+    let share = counted(&played(&conditions, &scenario), &scenario, 4..10);
+    assert!(share >= 0.99, "{share}");
+}
+
+#[test]
+fn one_lying_validator_steers_no_sum() {
+    for kind in [SliceLie::WrongSum, SliceLie::WithheldInputs, SliceLie::ColludersOnly] {
+        let (mut conditions, scenario) = with_strangers(4);
+        let sliced = "slices_from = 1\nslices = 4\nsum_bytes = 100000";
+        conditions.scale = Some(toml::from_str::<ScaleConfig>(sliced).unwrap());
+        conditions.slices = Some(SliceTrouble {
+            liars: vec![SliceLiars { kind, peers: vec![3] }],
+            vanish: Vec::new(),
+        });
+        let measured = played(&conditions, &scenario);
+        let sums = measured.records.iter().flat_map(|one| one.record.sums());
+        let (own, others): (Vec<_>, Vec<_>) = sums.partition(|one| one.summer == scenario.keys(3).id());
+        assert!(others.len() > 50, "{kind:?}: {}", others.len());
+        assert!(
+            own.is_empty() || kind == SliceLie::ColludersOnly,
+            "{kind:?}: {}",
+            own.len()
+        );
+        let share = counted(&measured, &scenario, 4..8);
+        assert!(share >= 0.99, "{kind:?}: {share}");
+    }
+}
+
+#[test]
+fn a_scenario_names_only_founders_as_validators() {
+    let text = "protocol = 20\nvesting_rounds = 99\nvalidators = [3]\nfaults = [{ at_secs = 1.0, peers = [3], kind = 'join' }]";
+    let error = Conditions::take(&mut text.parse().unwrap()).unwrap_err().to_string();
+    assert!(error.contains("only founders"), "{error}");
+}
