@@ -27,6 +27,7 @@ mod stewards;
 mod stored;
 mod stream;
 mod table;
+mod validators;
 mod variants;
 mod words;
 mod written;
@@ -73,6 +74,7 @@ pub use self::sets::{PlannedSet, PlannedSets};
 use self::stewards::Stewards;
 pub(crate) use self::stream::{PlannedText, can_read, default_first_bytes, is_on_hub, share_of};
 use self::table::{DEMO, lay_over, path_in, take_end, take_scale};
+use self::validators::Validated;
 pub(crate) use self::variants::Variants;
 pub(crate) use self::written::typed_separator;
 pub(crate) use self::written::typed_value;
@@ -146,6 +148,8 @@ pub struct RunPlan {
     /// The run that this one continues.
     predecessor: Option<Predecessor>,
     stewards: Stewards,
+    /// `None` in a run without validators.
+    validated: Option<Validated>,
     /// The table `[data]`.
     further: PlannedSets,
     /// The table `[economics]`: the assumptions with which `murmur new` checks that cheating does not pay. The
@@ -301,7 +305,8 @@ impl RunPlan {
             choices.read(&table, Source::Inherited, "The predecessor has it.");
         }
         let stewards = Stewards::take(&mut table, inherited.map_or(&[], |inherited| &inherited.members))?;
-        let is_open = table.remove("open").map_or(Ok(false), |value| {
+        let validated = Validated::take(&mut table)?;
+        let is_open = table.remove("open").map_or(Ok(validated.is_some()), |value| {
             let wrong = || usage(format!("open = {value}: expected true or false"));
             value.as_bool().ok_or_else(wrong)
         })?;
@@ -323,14 +328,19 @@ impl RunPlan {
             ));
         }
         further.draft(plan.draft()?)?;
-        Ok(Self {
+        let mut plan = Self {
             seed,
             end,
             is_open,
             stewards,
+            validated,
             further,
             ..plan
-        })
+        };
+        if validated.is_some() {
+            plan.suit_validators()?;
+        }
+        Ok(plan)
     }
 
     /// Adds the stewards of `--steward` to those of the run file.
@@ -458,6 +468,7 @@ impl RunPlan {
             end: None,
             predecessor: inherited.map(|inherited| inherited.predecessor),
             stewards: Stewards::default(),
+            validated: None,
             further: PlannedSets::default(),
             assumed: file.economics,
         };
@@ -612,6 +623,9 @@ impl RunPlan {
                 .with(&[(keys::OPEN.to_owned(), true.to_string())])
                 .map_err(usage)?;
         }
+        if let Some(validated) = self.validated {
+            config = validated.store(&config)?;
+        }
         config.validate().map_err(usage)?;
         Ok(config)
     }
@@ -656,6 +670,9 @@ impl RunPlan {
     /// # Errors
     /// Cheating pays, and `allow_unsafe` is not set (exit code 2).
     pub fn check_economics(&self, allow_unsafe: bool) -> Result<String> {
+        if self.validated.is_some() {
+            return Ok(self.economics_of_validators());
+        }
         let economics = self.economics();
         match economics.objection() {
             None => {
@@ -714,6 +731,10 @@ impl RunPlan {
                 self.stewards
                     .absence_secs
                     .is_none_or(|secs| u64::from(secs) == config.to_typed().steering.absence_secs),
+            ),
+            (
+                "choice of validators",
+                self.validated.is_none_or(|wish| wish.fits(config)),
             ),
             ("[data]", self.further.fits(config)),
             ("[training]", of_training.iter().all(|key| self.is_tuned(key))),

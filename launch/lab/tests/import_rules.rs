@@ -129,6 +129,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "rest",
             "about",
             "place",
+            "validators",
             "standing",
             "awaited",
             "outlook",

@@ -87,3 +87,5 @@ pub mod standing;
 #[doc(hidden)]
 pub mod stored_state;
 pub mod typed;
+#[doc(hidden)]
+pub mod validators;

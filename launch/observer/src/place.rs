@@ -3,6 +3,7 @@
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::ledger::REQUIRED_PROOFS;
 use coordinatorless::config::RunConfig;
+use coordinatorless::internal::Validators;
 use coordinatorless::pass::Pass;
 use coordinatorless::types::PeerId;
 
@@ -33,6 +34,11 @@ pub enum Place {
     Applicant {
         test: Option<u64>,
         risk: Risk,
+    },
+    /// A newcomer in a run with validators. If it `waits`, their audits have no room for its first step yet.
+    Trainee {
+        waits: bool,
+        test: Option<u64>,
     },
     /// A stranger that trains, but needs more matching audits or further tests.
     Newcomer {
@@ -74,9 +80,12 @@ impl Place {
         let next_test = chain.next_test(config).filter(|_| chain.needs_test(config, me));
         let test = next_test.map(|round| round.0);
         let missing = REQUIRED_PROOFS.saturating_sub(account.map_or(0, |account| account.proofs));
-        let risk = Risk(missing > 0 && ends_soon(chain, config));
+        let risk = Risk(missing > 0 && ends_soon(chain, config) && !Validators::exist(chain));
         if awaits_test || next_test == Some(chain.agreed.round.next()) {
             Self::Applicant { test, risk }
+        } else if is_active && (missing > 0 || test.is_some()) && Validators::exist(chain) {
+            let waits = chain.assignment(config).quota(me) == 0;
+            Self::Trainee { waits, test }
         } else if is_active && (missing > 0 || test.is_some()) {
             let votes = !chain.is_on_probation(me);
             Self::Newcomer { votes, test, risk }
@@ -89,7 +98,11 @@ impl Place {
     pub fn waits(self) -> bool {
         matches!(
             self,
-            Self::Invited | Self::AwaitsResumption | Self::TooLate | Self::Applicant { .. }
+            Self::Invited
+                | Self::AwaitsResumption
+                | Self::TooLate
+                | Self::Applicant { .. }
+                | Self::Trainee { waits: true, .. }
         )
     }
 
@@ -121,13 +134,14 @@ impl Place {
                 "This peer takes the entry test in round {test}. If it passes, its work counts from round {}.{risk}",
                 test + 1
             ),
+            Self::Trainee { waits: true, .. } => "This peer is admitted, and waits until the validators have time to audit its first step.".to_owned(),
+            Self::Trainee { test, .. } => format!("This peer's work counts. It gets more steps as its points grow.{}", further_test(test)),
             Self::Newcomer { votes, test, risk } => {
                 let work = match votes {
                     true => "This peer's work counts and gives it votes.",
                     false => "This peer's work counts. It votes once an audit has confirmed that work.",
                 };
-                let test = test.map(|test| format!(" As a newcomer, it spends round {test} on the entry test."));
-                format!("{work}{}{risk}", test.unwrap_or_default())
+                format!("{work}{}{risk}", further_test(test))
             }
         })
     }
@@ -140,6 +154,12 @@ impl std::fmt::Display for Risk {
             false => Ok(()),
         }
     }
+}
+
+fn further_test(round: Option<u64>) -> String {
+    round.map_or_else(String::new, |round| {
+        format!(" As a newcomer, it spends round {round} on the entry test.")
+    })
 }
 
 fn ends_soon(chain: &ChainState, config: &RunConfig) -> bool {

@@ -2,6 +2,7 @@
 
 use coordinatorless::chain::ChainState;
 use coordinatorless::config::RunConfig;
+use coordinatorless::internal::Validators;
 use serde::{Deserialize, Serialize};
 
 use crate::place::Place;
@@ -24,6 +25,9 @@ pub struct Standing {
     pub entry_test: Option<u64>,
     /// Says when this peer's work counts and votes. Absent unless it is a newcomer in an open run.
     pub place: Option<String>,
+    /// Names the validators, and says what the run survives. Absent in a run without any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub validators: Option<String>,
 }
 
 impl Standing {
@@ -31,7 +35,8 @@ impl Standing {
         Self {
             is_open: chain.is_open(config),
             ticket: ticket(chain, config).to_owned(),
-            founder: founder(chain, config),
+            founder: founder(chain, config).filter(|_| !Validators::exist(chain)),
+            validators: crate::validators::in_words(chain),
             entry_test: place.entry_test(),
             place: place.in_words(),
         }
@@ -41,7 +46,9 @@ impl Standing {
 fn ticket(chain: &ChainState, config: &RunConfig) -> &'static str {
     let voters = &chain.agreed.weights;
     let trusted = voters.iter().filter(|(id, _)| !chain.is_stranger(id)).count();
-    if chain.is_open(config) && trusted < ENOUGH_TRUSTED && voters.len() < CROWD {
+    if chain.is_open(config) && Validators::exist(chain) {
+        "The ticket may be posted in public: strangers take a test of their hardware, and get no vote."
+    } else if chain.is_open(config) && trusted < ENOUGH_TRUSTED && voters.len() < CROWD {
         "The ticket may be posted in public, but with so few trusted voters, liars can take the run over more easily. First give three or more people a pass (`murmur invite`)."
     } else if chain.is_open(config) {
         "The ticket may be posted in public: strangers take a test of their hardware, and vote once an audit confirms their work."

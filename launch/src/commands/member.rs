@@ -241,7 +241,7 @@ pub fn new(args: &NewArgs) -> Result<()> {
     let shared = args.meet.as_deref().and_then(meet::run_in);
     let (mut plan, source) = args.plan.load(shared.as_ref().map(PeerDir::path).or(dir.as_deref()))?;
     plan.add_stewards(&args.stewards)?;
-    if args.private && plan.is_open && source.is_none() {
+    if args.private && plan.is_open && plan.choices.names("open") && source.is_none() {
         return Err(usage("--private: the run file says open = true; remove one of the two"));
     }
     plan.is_open = (plan.is_open || args.open) && !args.private;

@@ -9,6 +9,7 @@ use std::io::{BufRead, IsTerminal};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use coordinatorless::chain::amendments::Amendment;
+use coordinatorless::internal::Validators;
 use coordinatorless::types::Round;
 use observer::amendments::{Amendments, Motion};
 use observer::output::usage;
@@ -21,7 +22,7 @@ use crate::peer::steering::ready;
 
 #[derive(Debug, Args)]
 pub struct ProposeArgs {
-    /// Change a setting, such as training.optimizer.lr=0.001, paused=true, end_tokens=2B, stewards=ID,ID or barred=ID. Repeat it for several.
+    /// Change a setting, such as training.optimizer.lr=0.001, paused=true, end_tokens=2B, stewards=ID,ID, validators=ID,ID or barred=ID. Repeat it for several.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
     /// Go back to the model after this round, which must have a snapshot. All points stay.
@@ -52,6 +53,12 @@ pub fn run(args: &ProposeArgs) -> Result<()> {
     let signer = Signer::open(&acting)?;
     let Signer { first, chain, dir, .. } = &signer;
     let author = signer.keys.id();
+    if !may_propose(&signer) && Validators::exist(chain) {
+        return Err(usage(format!(
+            "{} cannot propose an amendment: in this run, only validators can. Ask one of them; `murmur status` names them",
+            author.short()
+        )));
+    }
     if !may_propose(&signer) {
         return Err(usage(format!(
             "{} cannot propose an amendment: only stewards can, and members that have votes and are not on probation. Ask one of them, or let this peer train for some more rounds",

@@ -696,6 +696,10 @@ impl Reporter {
             (outlook.standing.entry_test, outlook.standing.place) = (None, None);
         }
         let standing = &outlook.standing;
+        let known = self.outlook.as_ref().and_then(|old| old.standing.validators.as_ref());
+        if let Some(validators) = standing.validators.as_ref().filter(|text| known != Some(text)) {
+            self.progress.note(validators);
+        }
         let told = self.outlook.as_ref().and_then(|old| old.standing.place.as_ref());
         // A peer that catches up passes through tests that are long over. In an idle run, its health names its place.
         if let Some(place) = standing

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use coordinatorless::config::scale::SCALE;
+use coordinatorless::config::steering::keys;
 use coordinatorless::config::{END_TOKENS, Predecessor, is_too_new};
 use coordinatorless::internal::Rules;
 use coordinatorless::types::PeerId;
@@ -17,6 +18,7 @@ use trainer::graph::Graph;
 
 use super::model::{continued, vocabulary};
 use super::table::{default, get};
+use super::validators::{FOUNDER, VALIDATORS};
 use crate::trainer_config::SEED_KEY;
 
 /// The settings outside `[training]` that decide how much a round learns.
@@ -108,6 +110,9 @@ impl Inherited {
         }
         let protocol = file.get("protocol").and_then(Value::as_integer);
         let protocol = protocol.and_then(|named| named.try_into().ok()).unwrap_or(u16::MAX);
+        if get(&self.stored, keys::VALIDATORS).is_some() && !is_too_new(keys::VALIDATORS, protocol) {
+            file.entry(VALIDATORS).or_insert_with(|| vec![FOUNDER].into());
+        }
         if let Some(seed) = get(&self.stored, &format!("training.{SEED_KEY}"))
             && Rules::of(protocol).has_seed()
         {

@@ -1,4 +1,5 @@
-//! The two kinds of run: among friends, the members that are online decide; with electors, absent members keep their say.
+//! The kinds of run: among friends, the members that are online decide; with electors, absent members keep their say; with
+//! validators, a few named members decide.
 
 use anyhow::Result;
 use observer::health::time;
@@ -24,7 +25,9 @@ impl RunPlan {
     /// Says in one line whom the members trust, and who decides.
     pub(crate) fn kind_in_words(&self) -> Result<String> {
         let absence_secs = self.draft()?.to_typed().steering.absence_secs;
-        Ok(if self.defaults_to_friends() {
+        Ok(if self.validated.is_some() {
+            super::validators::KIND.to_owned()
+        } else if self.defaults_to_friends() {
             format!("{AMONG_FRIENDS} {WAY_TO_ELECTORS}")
         } else if absence_secs == 0 || !self.rules().allows_electorate() {
             AMONG_FRIENDS.to_owned()

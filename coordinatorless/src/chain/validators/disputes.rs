@@ -32,7 +32,7 @@ impl Validators<'_> {
     }
 
     /// Whether a validator has a record for which any other member would be banned.
-    pub(in crate::chain) fn is_discredited(self, id: &PeerId) -> bool {
+    pub fn is_discredited(self, id: &PeerId) -> bool {
         let strikes = self.0.ledger.get(id).map_or(0, |account| account.strikes);
         self.0.is_convicted(id) || strikes >= MAX_STRIKES
     }

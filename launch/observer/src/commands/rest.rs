@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
+use coordinatorless::internal::Validators;
 use coordinatorless::store::Store;
 
 use crate::events::{Diagnosed, Status, StatusFile, now};
@@ -19,6 +20,7 @@ use crate::peer_view::PeerView;
 use crate::phase::{PeerPhase, publish};
 use crate::rest::{Traffic, due, request};
 use crate::signals::Signals;
+use crate::stored_state::newest_state;
 use crate::typed;
 
 /// The first word of the command line of a resting peer. `join --dir DIR` follows.
@@ -54,6 +56,16 @@ pub fn run(args: &RestArgs) -> Result<()> {
             "the peer in {} is not running, so it needs no rest",
             dir.path().display()
         )));
+    }
+    let is_validator = || {
+        let (chain, me) = (newest_state(&Store::open_read_only(dir.path())?)?, dir.key()?.id());
+        anyhow::Ok(chain.is_some_and(|chain| Validators::include(&chain, &me)))
+    };
+    // A peer that is still joining has no records.
+    if secs > 0.0 && is_validator().unwrap_or(false) {
+        return Err(usage(
+            "this peer is a validator, so the run needs its votes and audits at all times. To rest, first replace it with murmur propose --set validators=ID,ID,ID,ID",
+        ));
     }
     if secs > 0.0 && !peer.can_rest {
         return Err(usage(

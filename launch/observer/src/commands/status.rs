@@ -221,6 +221,7 @@ fn print_own(status: &Status, outlook: Option<&Outlook>, totals: &Totals, dir: &
             ("place", standing.place.as_ref()),
             ("ticket", ticket),
             ("founder", founder),
+            ("votes", standing.validators.as_ref()),
         ] {
             text.filter(|text| !text.is_empty())
                 .inspect(|text| println!("{label:<8} {text}"));

@@ -4,10 +4,11 @@ use anyhow::Result;
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::amendments::Amendment;
 use coordinatorless::config::RunConfig;
-use coordinatorless::config::steering::SteeringConfig;
-use coordinatorless::internal::{Deciders, Rules};
+use coordinatorless::config::steering::{SteeringConfig, keys};
+use coordinatorless::internal::{Deciders, Rules, Validators};
 use coordinatorless::types::PeerId;
 use observer::output::count;
+use observer::validators::tolerance;
 use trainer::codec::AnyCodec;
 use trainer::config::{OptimizerKind, ScheduleShape, TrainingConfig};
 use trainer::optimizer::learning_rate;
@@ -43,7 +44,8 @@ impl Change<'_> {
         if [self.old, self.new].map(|config| Rules::of(config.protocol).trusts_members()) == [false, true] {
             lines.push("so points that wait for their first three audits become final without them, also those of former members".to_owned());
         }
-        if self.amendment.needs_votes_by_hand() {
+        lines.extend(self.for_validators());
+        if self.amendment.needs_votes_by_hand() && !Validators::exist(self.chain) {
             lines.push("no peer follows stewards in this: each member must vote with `murmur vote`".to_owned());
         }
         Ok(lines)
@@ -259,6 +261,31 @@ impl Change<'_> {
         Some(format!(
             "but work of {authors} still awaits its late audit, and is not paid without it: {points}. To save them, first let the authors run their peers together with the electors"
         ))
+    }
+
+    fn for_validators(&self) -> Vec<String> {
+        let Some(present) = Validators::of(self.chain).filter(|_| self.amendment.sets(keys::VALIDATORS)) else {
+            return Vec::new();
+        };
+        let new = self.new.to_typed().steering.validators;
+        let removed = present.ids().filter(|id| !new.contains(id)).collect();
+        let groups = [
+            (
+                present.nominees(self.amendment),
+                "each of these must vote yes too, and then keep its peer running at all times",
+            ),
+            (
+                removed,
+                "these should keep their peers running for two more rounds, to sign the contracts over",
+            ),
+        ];
+        let named = groups
+            .into_iter()
+            .filter(|(ids, _)| !ids.is_empty())
+            .map(|(ids, what)| format!("{what}: {}", Vec::from_iter(ids.iter().map(PeerId::short)).join(", ")));
+        std::iter::once(format!("so {}", tolerance(new.len())))
+            .chain(named)
+            .collect()
     }
 
     fn for_members(&self, old: &SteeringConfig, new: &SteeringConfig) -> Vec<String> {

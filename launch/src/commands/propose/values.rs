@@ -121,6 +121,12 @@ fn value_of(key: &str, text: &str, present: &RunConfig, members: &[PeerId]) -> R
         each.filter(|item| !item.is_empty() && !is_none)
     };
     Ok(match short_key(key) {
+        "validators" => {
+            let mut ids: Vec<PeerId> = items().map(|digits| id_of(digits, members)).collect::<Result<_, _>>()?;
+            // The amendment's check refuses a repeated id, which may stand where another one was meant.
+            ids.sort();
+            Some(ids.iter().map(PeerId::to_string).collect::<Vec<_>>().into())
+        }
         "stewards" | "inviters" | "barred" => {
             let ids: BTreeSet<PeerId> = items().map(|digits| id_of(digits, members)).collect::<Result<_, _>>()?;
             Some(ids.iter().map(PeerId::to_string).collect::<Vec<_>>().into())

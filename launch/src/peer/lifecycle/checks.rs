@@ -2,12 +2,13 @@
 
 use anyhow::Result;
 use coordinatorless::chain::ChainState;
-use coordinatorless::internal::Rules;
+use coordinatorless::internal::{Rules, Validators};
 use observer::allowance::clock_in_words;
 use observer::events::now;
 use observer::output::{Progress, usage};
 use observer::peer_dir::OwnSettings;
 use observer::stored_state::newest_state;
+use observer::validators::unfit_option;
 
 use super::directory::OpenPeer;
 use super::invocation::Invocation;
@@ -18,6 +19,19 @@ pub fn check_options(peer: &OpenPeer, invocation: &Invocation) -> Result<()> {
     let (agreed, me) = (peer.dir.agreed_config()?, peer.keys.id());
     let chain = newest_state(&peer.store)?.unwrap_or_else(|| ChainState::genesis_of(agreed.id(), &agreed.settings));
     let (protocol, local) = (chain.protocol(&agreed.settings), &peer.local);
+    if let Some(option) =
+        unfit_option(local).filter(|_| Validators::include(&chain, &me) && !chain.has_ended(&agreed.settings))
+    {
+        peer.dir.write_own_settings(&OwnSettings {
+            no_training: None,
+            hours: None,
+            max_traffic: None,
+            ..local.clone()
+        })?;
+        return Err(usage(format!(
+            "{option}: this peer is a validator, so the run needs its votes and audits at all times. Start it without this option, or first replace it with murmur propose --set validators=ID,ID,ID,ID"
+        )));
+    }
     if local.is_server() && chain.is_heavy(&agreed.settings, &me) && !chain.is_trained(&agreed.settings) {
         peer.dir.write_own_settings(&OwnSettings {
             no_training: None,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coordinatorless::config::TimingConfig;
+use coordinatorless::internal::Validators;
 use coordinatorless::names::Names;
 use coordinatorless::net::{DialError, Net, stored_addresses};
 use coordinatorless::node::{NodeStatus, Straggler};
@@ -283,6 +284,7 @@ impl Checkup {
             &self.context.config.verification,
             agreed.round,
             &agreed.auditable_rounds,
+            Validators::of(&node.chain),
         );
         if let Some(text) = self.verdicts.trouble() {
             all.list.push(Kind::FewVerdicts.harmless(text));

@@ -5,6 +5,7 @@
 
 use coordinatorless::chain::audits::AuditableRound;
 use coordinatorless::config::VerificationConfig;
+use coordinatorless::internal::Validators;
 use coordinatorless::types::Round;
 
 /// The peer judges each time that so many verdicts were due. Chance alone hardly ever leaves only a quarter of
@@ -23,21 +24,35 @@ pub struct Verdicts {
 }
 
 impl Verdicts {
-    /// Counts the round whose time for verdicts ends with the record after `now`.
-    pub fn count(&mut self, verification: &VerificationConfig, now: Round, auditable: &[AuditableRound]) {
+    /// Counts the round whose time for verdicts ends with the record after `now`. In a run with `validators`, their draw
+    /// says how many verdicts are due.
+    pub fn count(
+        &mut self,
+        verification: &VerificationConfig,
+        now: Round,
+        auditable: &[AuditableRound],
+        validators: Option<Validators<'_>>,
+    ) {
         let ends = |open: &&AuditableRound| now.0.saturating_sub(open.round.0) + 1 == verification.verdict_rounds;
         let Some(open) = auditable.iter().find(ends) else {
             return;
         };
         // A single voter has nobody who audits it.
-        if self.counted.replace(open.round) == Some(open.round) || open.weights.len() < 2 {
+        if self.counted.replace(open.round) == Some(open.round) || (open.weights.len() < 2 && validators.is_none()) {
             return;
         }
-        self.due += open.work.len() as f64 * f64::from(verification.audit_permille) / 1000.0;
+        let usual = open.work.len() as f64 * f64::from(verification.audit_permille) / 1000.0;
+        self.due += validators.map_or(usual, |all| all.expected_audits(open));
         self.arrived += open.audited_by.len();
         if self.due >= DUE {
             let (due, arrived) = (std::mem::take(&mut self.due), std::mem::take(&mut self.arrived));
             self.trouble = (arrived as f64 * DUE < TOO_FEW * due).then(|| {
+                if validators.is_some() {
+                    return format!(
+                        "Only {arrived} of about {due:.0} audits came to a verdict, so cheats may go unnoticed. \
+                         The validators are too slow: they need faster GPUs, or a lower audit_steps."
+                    );
+                }
                 format!(
                     "Only {arrived} of about {due:.0} audits came to a verdict, so cheats go unnoticed and new members' points do not become final. \
                      Rounds are too long to check: the run needs a lower training.max_inner_steps."
@@ -77,7 +92,7 @@ mod tests {
                 trace_published: Vec::new(),
             }];
             for now in [round, round + 7, round + 7] {
-                verdicts.count(&VerificationConfig::default(), Round(now), &open);
+                verdicts.count(&VerificationConfig::default(), Round(now), &open, None);
             }
         }
     }

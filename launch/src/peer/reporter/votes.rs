@@ -5,6 +5,7 @@ use std::path::Path;
 
 use coordinatorless::chain::ChainState;
 use coordinatorless::config::{QuorumLoss, RunConfig};
+use coordinatorless::internal::Validators;
 use coordinatorless::names::Names;
 use coordinatorless::node::NodeStatus;
 use coordinatorless::types::PeerId;
@@ -59,6 +60,11 @@ impl Voters {
 /// Says that the peer `me` waits for the `awaited` voters, and what its user can do.
 pub fn waiting(node: &NodeStatus, config: &RunConfig, me: &PeerId, awaited: &[PeerId], dir: &Path) -> String {
     let who = Voters::of(&node.weights, |id| awaited.contains(id)).in_words(dir);
+    if Validators::exist(&node.chain) {
+        return format!(
+            "The run waits for its validators: this peer does not hear {who}. No point is lost. Keep this peer running, and ask them to start theirs (murmur join)."
+        );
+    }
     let text = format!(
         "This peer waits for {who}, and does not train, because its work might not count. They may rest, may have ended the run, or may be out of this computer's reach. Keep this peer running, and ask them to start theirs (murmur join)."
     );

@@ -10,12 +10,14 @@ use coordinatorless::chain::audits::sketched_steps;
 use coordinatorless::chain::charter::Restore;
 use coordinatorless::config::{PROTOCOL, RunConfig};
 use coordinatorless::economics::{Assumptions, Economics};
+use coordinatorless::internal::Validators;
 use coordinatorless::net::Net;
 use coordinatorless::node::{fetch_restored, old_snapshots, snapshots};
 use coordinatorless::store::Store;
 use coordinatorless::types::Round;
 use observer::output::usage;
 use observer::peer_dir::PeerDir;
+use observer::validators::unfit_option;
 use trainer::codec::Codec;
 
 use crate::peer::resources::capacity::{must_fit_more, must_have_room};
@@ -46,6 +48,14 @@ pub fn check(
         return Err(usage(format!(
             "this program knows protocols up to {PROTOCOL}; check the number, or install a release that knows protocol {}",
             new.protocol
+        )));
+    }
+    if let Some(validators) = Validators::of(chain)
+        && validators.nominees(amendment).contains(&dir.key()?.id())
+        && let Some(option) = unfit_option(&dir.own_settings()?)
+    {
+        return Err(usage(format!(
+            "it makes this peer a validator, which must audit at all times, but this peer has {option}. Start it without that option"
         )));
     }
     let longest = must_train(&new)?;

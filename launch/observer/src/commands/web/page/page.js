@@ -105,8 +105,8 @@ function draw(update) {
   stage();
   members(status);
   at("private").hidden = !update.is_private;
-  const { ticket, founder, place } = update.standing ?? {};
-  at("standing").textContent = [ticket, founder, place].filter(Boolean).join(" ");
+  const { ticket, founder, validators, place } = update.standing ?? {};
+  at("standing").textContent = [ticket, founder, validators, place].filter(Boolean).join(" ");
   join(update.is_private ? null : status.ticket, update.join_options ?? "");
   if (update.samples.length) samples();
   if (update.news.length) news();

@@ -1,0 +1,91 @@
+//! Tells users whom they trust in a run with validators.
+
+use coordinatorless::chain::ChainState;
+use coordinatorless::chain::statements::Signer;
+use coordinatorless::internal::Validators;
+use coordinatorless::types::PeerId;
+
+use crate::peer_dir::OwnSettings;
+
+/// Says what a run with so many validators survives, as a clause.
+pub fn tolerance(count: usize) -> String {
+    match (count, count.saturating_sub(1) / 3) {
+        (..=1, _) => "a sole validator must be trusted entirely, and the run waits while it is away".to_owned(),
+        (_, 0) => format!(
+            "all {count} validators must be trusted, and the run waits while any of them is away; four survive one fault"
+        ),
+        (_, faults) => format!("the run survives {faults} of its {count} validators that lie or are away"),
+    }
+}
+
+/// Names the validators of a run that has some, and those that should be replaced.
+pub fn in_words(chain: &ChainState) -> Option<String> {
+    let all = Validators::of(chain)?;
+    let names =
+        |is_meant: &dyn Fn(&PeerId) -> bool| Vec::from_iter(all.ids().filter(is_meant).map(|id| id.short())).join(", ");
+    let text = format!(
+        "Only validators vote ({}): {}.",
+        names(&|_| true),
+        tolerance(all.count())
+    );
+    let discredited = names(&|id| all.is_discredited(id));
+    Some(match discredited.is_empty() {
+        true => text,
+        false => format!(
+            "{text} The others have found faults of {discredited}, but a validator keeps its vote until they replace it with murmur propose --set validators=ID,ID,ID,ID."
+        ),
+    })
+}
+
+/// Returns an option that would keep a validator from its duties.
+pub fn unfit_option(local: &OwnSettings) -> Option<&'static str> {
+    match local.is_server() {
+        true => Some("--no-training"),
+        false => local.wants_rests().then_some("--hours or --max-traffic"),
+    }
+}
+
+/// Says how many of the validators that sign for a contract can take its money.
+pub(crate) fn keys_in_words(signers: &[Signer]) -> String {
+    let all = signers.len();
+    let (at_once, late) = (2 * all / 3 + 1, all / 2 + 1);
+    match all {
+        1 => "1 key can take the money: the sole validator must be trusted entirely".to_owned(),
+        _ if late == at_once => format!("{at_once} of {all} validators' keys can take the money together"),
+        _ => format!(
+            "{at_once} of {all} validators' keys can take the money together, or {late} after a week without a statement"
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_words_follow_the_number_of_validators() {
+        for (count, survived, keys) in [
+            (1, "trusted entirely", "1 key can"),
+            (
+                3,
+                "any of them",
+                "3 of 3 validators' keys can take the money together, or 2 after",
+            ),
+            (4, "survives 1 of its 4", "3 of 4"),
+            (6, "survives 1 of its 6", "5 of 6"),
+            (
+                7,
+                "survives 2 of its 7",
+                "5 of 7 validators' keys can take the money together, or 4 after",
+            ),
+        ] {
+            let signer = Signer {
+                member: PeerId::default(),
+                address: Default::default(),
+                weight: 1,
+            };
+            assert!(tolerance(count).contains(survived), "{}", tolerance(count));
+            assert!(keys_in_words(&vec![signer; count]).starts_with(keys), "{count}");
+        }
+    }
+}
