@@ -117,6 +117,7 @@ nightly_tests() {
   step "contracts" "$root/launch/contracts/pay.sh" "$binary"
   step "contracts: killed commands" "$root/launch/contracts/pay.sh" "$binary" --killed
   step "contracts: signers that are gone" "$root/launch/contracts/gone.sh" "$binary"
+  step "contracts: validators that change" "$root/launch/contracts/validators.sh" "$binary"
   step "contracts: the last member awake gets only its share" "$root/launch/contracts/alone.sh" "$binary"
   step "contracts: friends sign one by one, and resign" "$root/launch/contracts/alone.sh" "$binary" --return
   step "contracts: an ended run is paid in full" "$root/launch/contracts/ended.sh" "$binary"

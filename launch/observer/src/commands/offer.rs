@@ -6,9 +6,9 @@ mod ticket;
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use coordinatorless::chain::statements::final_points;
-use coordinatorless::evm::{Address, keccak, number};
-use coordinatorless::internal::Deciders;
+use coordinatorless::chain::statements::{final_points, voters_hash};
+use coordinatorless::evm::{Address, Word, keccak, number};
+use coordinatorless::internal::{Deciders, Validators};
 use coordinatorless::types::Round;
 
 use self::journal::Journal;
@@ -20,6 +20,7 @@ use crate::ethereum::{Argument, Chain, Node, Token, bytes, call, hex, list};
 use crate::output::{complain, describe, thousands, usage};
 use crate::peer_dir::{DirArg, PeerDir};
 use crate::peer_view::PeerView;
+use crate::validators::keys_in_words;
 
 /// The function of `Offers` that makes an offer.
 pub(super) const OFFER: &str = "offer((bytes32,address,uint256,address),(uint64,bytes32,uint256,bytes32,bytes32),(bytes32,uint256)[],uint256,string)";
@@ -189,6 +190,23 @@ fn public_ticket(args: &OfferArgs, dir: &PeerDir) -> Result<String> {
     Ok(ticket.to_string())
 }
 
+/// Refuses a contract whose first `signers`, given by their hash, are not the run's present validators. Former ones could take
+/// its money. Says how many keys can.
+fn must_begin_with_validators(dir: &PeerDir, signers: Word) -> Result<()> {
+    let (state, _) = super::invite::last_state(dir)?;
+    let Some(validators) = Validators::of(&state) else {
+        return Ok(());
+    };
+    let named = &state.agreed.statements.voters;
+    if !validators.ids().eq(named.iter().map(|signer| signer.member)) || voters_hash(named) != signers {
+        return Err(usage(
+            "the contract would begin with a statement that names former validators, and these could take the money. Wait two rounds after a change of validators, and leave --since out or name a round after that change",
+        ));
+    }
+    eprintln!("keys     {}", keys_in_words(named));
+    Ok(())
+}
+
 /// Returns the offer, and what the run's newest statement would have cost at its price; 0 if that is unknown.
 fn describe_offer(args: &OfferArgs, dir: &PeerDir) -> Result<(Offer, u128)> {
     let ticket = public_ticket(args, dir)?;
@@ -214,6 +232,7 @@ fn describe_offer(args: &OfferArgs, dir: &PeerDir) -> Result<(Offer, u128)> {
         }
         (None, None) => (accepted.start_words(), accepted.first_points.clone()),
     };
+    must_begin_with_validators(dir, latest[4])?;
     let terms = [
         dir.checked_config()?.id().0,
         args.token.word(),

@@ -6,9 +6,10 @@ use clap::{Args, Subcommand};
 use coordinatorless::chain::handover;
 use coordinatorless::chain::ledger::{Account, Ledger};
 use coordinatorless::chain::statements::{
-    FinalPoints, convicts, convicts_tree, final_points, points_tree, signing_key,
+    FinalPoints, convicts, convicts_tree, final_points, points_tree, signing_key, voters_hash,
 };
 use coordinatorless::evm::{Address, Word, number};
+use coordinatorless::internal::Validators;
 use coordinatorless::types::{PeerId, Round};
 use serde_json::json;
 
@@ -20,6 +21,7 @@ use crate::commands::ledger::{find_member, points, state_after};
 use crate::ethereum::{Argument, hex, number_of};
 use crate::output::{complain, count, describe, print_json, thousands, usage};
 use crate::peer_dir::{DirArg, PeerDir};
+use crate::validators::keys_in_words;
 
 /// Gas of the calls, rounded up from the table in `launch/contracts/README.md`. It only serves to announce the fee.
 const STATE_GAS: u128 = 90_000;
@@ -479,6 +481,27 @@ fn key(dir: &PeerDir) -> Result<()> {
     Ok(())
 }
 
+/// Says how many validators can take the money of a contract, which knows its signers by their hash.
+fn print_keys(dir: &PeerDir, all: &AllSeries, hash: Word) {
+    let Some(state) = state_after(dir, None).ok().filter(Validators::exist) else {
+        return;
+    };
+    let present = &state.agreed.statements.voters;
+    let mut lists = all
+        .statements()
+        .into_iter()
+        .map(|signed| &signed.voters)
+        .chain([present]);
+    if let Some(signers) = lists.find(|signers| voters_hash(signers) == hash) {
+        println!("keys     {}", keys_in_words(signers));
+        if signers != present && !present.is_empty() {
+            println!(
+                "         these are former validators; `murmur payout state` brings the contract to the present ones"
+            );
+        }
+    }
+}
+
 fn check(args: &ContractArgs) -> Result<()> {
     let dir = args.dir.find()?;
     let all = AllSeries::read(&dir)?;
@@ -550,6 +573,7 @@ fn check(args: &ContractArgs) -> Result<()> {
             println!("         after its refund, the sponsor can pay for those with `murmur offer --since {round}`");
         }
     }
+    print_keys(&dir, &all, contract.last[4]);
     match settled > earned {
         true => println!("paid     NOT TRUE: it says that you were paid for {settled} points, but you had {earned}"),
         false => println!(
@@ -581,7 +605,7 @@ fn check(args: &ContractArgs) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use coordinatorless::chain::statements::{Signer, Statement, voters_hash};
+    use coordinatorless::chain::statements::{Signer, Statement};
     use coordinatorless::evm::{EvmKey, keccak};
     use coordinatorless::types::{Hash, RunId};
     use serde_json::Value;
