@@ -30,6 +30,7 @@ mod survivors;
 mod text;
 mod two_peers;
 mod update;
+mod validators;
 mod version;
 mod watch;
 mod ways;
