@@ -17,6 +17,7 @@
 
 use super::membership::members::{MAX_MEMBERS, MemberStatus};
 use super::state::ChainState;
+use super::validators::Validators;
 use crate::config::{Rules, RunConfig};
 use crate::evm::EvmSignature;
 use crate::types::*;
@@ -81,12 +82,15 @@ impl ChainState {
         let replayed = all.max(MAX_REPLAYED);
         // A full run keeps room for two changes, so that members can leave and be evicted.
         let places = self.max_commits(config).saturating_sub(all).max(2);
+        // Each validator may have to report every claim of a round (R56).
+        let claims = self.agreed.auditable_rounds.iter().map(|one| one.work.len()).max();
+        let reports = Validators::of(self).map_or(0, |validators| validators.count() * claims.unwrap_or(0));
         Limits {
             changes: all
                 .saturating_sub(2 * absent)
                 .clamp(MAX_CHANGES, MOST_CHANGES)
                 .min(places),
-            verdicts: replayed + MAX_VERDICTS - MAX_REPLAYED,
+            verdicts: replayed + MAX_VERDICTS - MAX_REPLAYED + reports,
             replayed,
         }
     }

@@ -177,3 +177,13 @@ fn every_new_list_becomes_the_signers_within_two_rounds() {
         assert_eq!(Vec::from_iter(signers.map(|signer| run.index(signer.member))), list);
     }
 }
+
+#[test]
+fn a_record_has_room_for_each_validators_report_on_each_claim() {
+    let mut run = validated(4);
+    let room = |run: &Run| run.chain.limits(&run.config).verdicts;
+    let without_claims = room(&run);
+    play(&mut run, 8);
+    let claims = run.chain.agreed.auditable_rounds.last().unwrap().work.len();
+    assert!(claims > 0 && room(&run) >= without_claims + 4 * claims, "{claims}");
+}

@@ -276,7 +276,7 @@ impl Change<'_> {
             ),
             (
                 removed,
-                "these should keep their peers running for two more rounds, to sign the contracts over",
+                "these should keep their peers running for verification.verdict_rounds more rounds, to finish their audits and to sign the contracts over",
             ),
         ];
         let named = groups
