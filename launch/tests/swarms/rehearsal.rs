@@ -21,6 +21,7 @@ fn the_rehearsal_knows_every_option_and_setting_and_its_judge_can_fail() {
     succeeds("test_rehearsal.py", &[]);
 }
 
+/// The first story has electors, and the second is a run among friends.
 #[test]
 #[ignore = "needs netns, needs tun, needs mount"]
 fn two_short_stories_pay_all_work() {

@@ -144,8 +144,8 @@ def draw(seed: int, new: tables.Table, join: tables.Table) -> Story:
         f"membership.regroup_minority_factor={dice.choice([2, 3])}",
         f"membership.finality_rounds={dice.choice([8, 16])}",
     ]
-    if kind == "friends" and usurper is not None:
-        # Among friends, the usurper would take the run.
+    if kind == "friends" and (usurper is not None or seed % 3 == 2):
+        # Among friends, the usurper would take the run. Some honest stories have electors too.
         kind = "electors"
         settings.append("absence_secs=3d")
     amended = min(amendable & table.keys(), key=lambda key: Random(f"{seed} amend {key}").random())
