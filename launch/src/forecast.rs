@@ -39,7 +39,6 @@ use serde::Serialize;
 use trainer::codec::reference::heavy_tailed;
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, Slices};
 
-use self::alone::Alone;
 use self::efficiency::{RunShape, likely_range, sum_noise};
 pub use self::expected::{Expected, Machine};
 pub use self::line::Line;
@@ -164,6 +163,18 @@ impl Scaled {
         let all = AnyCodec::Sparse(slices.sums()[0].for_part(self.codec.params())?);
         Ok(Some((slices.sums().len(), contribution_bytes(&all)?)))
     }
+}
+
+/// One computer's way to the run's loss. All figures are extrapolated.
+#[derive(Clone, Debug, Serialize)]
+pub struct Alone {
+    /// The preset with which the computer reaches the loss soonest; `None` if that is the run's own model.
+    pub preset: Option<&'static str>,
+    /// The shortest and the longest likely time.
+    pub days: [f64; 2],
+    /// The computer's time, divided by the run's. Below 1, the computer is faster than all members together.
+    pub speedup: f64,
+    pub speedup_range: [f64; 2],
 }
 
 impl Forecast {

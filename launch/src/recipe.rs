@@ -3,7 +3,7 @@
 
 mod days;
 mod obstacles;
-mod presets;
+pub mod presets;
 mod size;
 mod speed;
 mod subject;
@@ -14,7 +14,6 @@ use anyhow::Result;
 use observer::output::{count, thousands, usage};
 use trainer::config::{OptimizerKind, Precision, ScheduleShape};
 
-pub use self::presets::BetterModel;
 use self::subject::{Subject, TUNING_EPOCHS};
 use self::text::PREPARED;
 pub use self::text::TextFacts;
@@ -55,29 +54,6 @@ pub struct Recipe {
 }
 
 impl Recipe {
-    /// # Errors
-    /// The model or the text cannot be read, or the run could not work (exit code 2).
-    pub fn new(wish: &Wish) -> Result<Self> {
-        if wish.names_model {
-            return Self::for_model(wish);
-        }
-        let is_for_cpus = !wish.has_gpu && matches!(wish.length, Length::Days(days) if days * DAY < WEEK);
-        let mut with_cards = wish.clone();
-        let likely = if is_for_cpus { Card::CPU } else { Card::USUAL };
-        with_cards.expected.cards.get_or_insert(likely.into());
-        // If no preset can work, the smallest one explains why.
-        let (model, reason) = presets::choose(&with_cards).unwrap_or_else(|| {
-            let reason = format!("Murmur chose the preset `{SMALLEST_PRESET}`, its smallest new model, because the days suffice for none.");
-            (SMALLEST_PRESET, reason)
-        });
-        let mut recipe = Self::for_model(&Wish {
-            model: model.to_owned(),
-            ..wish.clone()
-        })?;
-        recipe.model_reason = Some(reason);
-        Ok(recipe)
-    }
-
     fn for_model(wish: &Wish) -> Result<Self> {
         // The settings for preparing the text follow from a first recipe, and the second has the text's true size.
         let prepared = |most: u64| {

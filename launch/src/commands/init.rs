@@ -19,7 +19,8 @@ use crate::forecast::text::cost_in_words;
 use crate::forecast::{Expected, Forecast, length_in_words};
 use crate::model_source::must_read_alike;
 use crate::peer::resources::capacity;
-use crate::recipe::{BetterModel, Length, Recipe, SMALLEST_PRESET, TextFacts, Wish};
+use crate::recipe::presets::BetterModel;
+use crate::recipe::{Length, Recipe, SMALLEST_PRESET, TextFacts, Wish};
 use crate::run_file::RunPlan;
 use crate::vocabulary::Vocabulary;
 

@@ -11,14 +11,14 @@ use observer::output::{Bytes, Progress, count, print_json, thousands, usage};
 use serde::Serialize;
 
 use crate::forecast::advice::{Advice, Adviser};
-use crate::forecast::alone::{Alone, times};
+use crate::forecast::alone::times;
 use crate::forecast::card::{Card, CardMemory, Cards};
 use crate::forecast::expected::{daily_bytes, ping, speed, within};
 use crate::forecast::needs::{MainMemory, relay_advice};
 use crate::forecast::scaling::Scaling;
 use crate::forecast::text::{MOST_EPOCHS, estimated_tokens, guessed_cost, is_remote};
-use crate::forecast::{Expected, Forecast, Limit, Line, Machine, length_in_words, time};
-use crate::recipe::BetterModel;
+use crate::forecast::{Alone, Expected, Forecast, Limit, Line, Machine, length_in_words, time};
+use crate::recipe::presets::BetterModel;
 use crate::run_file::{Choices, PlannedSets, RunPlan, Text, Variants, must_describe_a_run};
 
 #[derive(Debug, Args)]

@@ -1,24 +1,10 @@
 //! Compares a run with one computer that trains alone to the same loss, and is free to choose its model.
 
-use serde::Serialize;
-
 use super::card::Card;
 use super::efficiency::likely_range;
 use super::sizes::{self, Preset};
-use super::{DAY, Forecast, Machine, ends, range_of_days};
+use super::{Alone, DAY, Forecast, Machine, ends, range_of_days};
 use crate::run_file::{RunPlan, Workload};
-
-/// One computer's way to the run's loss. All figures are extrapolated.
-#[derive(Clone, Debug, Serialize)]
-pub struct Alone {
-    /// The preset with which the computer reaches the loss soonest; `None` if that is the run's own model.
-    pub preset: Option<&'static str>,
-    /// The shortest and the longest likely time.
-    pub days: [f64; 2],
-    /// The computer's time, divided by the run's. Below 1, the computer is faster than all members together.
-    pub speedup: f64,
-    pub speedup_range: [f64; 2],
-}
 
 /// A model that the computer could train.
 struct Choice {

@@ -1,11 +1,12 @@
 //! Finds the preset from which a run's members learn most in their time: for a founder who names no model, and as advice
 //! for one who does. Each preset gets the recipe that `murmur init --days` would write.
 
+use anyhow::Result;
 use observer::output::{Bytes, count, thousands};
 use serde::Serialize;
 
 use super::subject::Subject;
-use super::{Length, Recipe, TextFacts, Wish};
+use super::{Length, Recipe, SMALLEST_PRESET, TextFacts, WEEK, Wish};
 use crate::forecast::card::{Card, CardMemory, Cards};
 use crate::forecast::rounds::TOKENS_PER_PARAMETER;
 use crate::forecast::sizes::{self, Preset};
@@ -21,6 +22,33 @@ const CLEARLY_BETTER: f64 = 0.05;
 const LEAST_LENGTH: f64 = 5.0;
 /// A model that the law does not rank is too small from so many tokens for each parameter on.
 const OVERTRAINED: f64 = 200.0;
+
+impl Recipe {
+    /// Returns the settings for a wish. Chooses the model first, if the wish names none.
+    ///
+    /// # Errors
+    /// The model or the text cannot be read, or the run could not work (exit code 2).
+    pub fn new(wish: &Wish) -> Result<Self> {
+        if wish.names_model {
+            return Self::for_model(wish);
+        }
+        let is_for_cpus = !wish.has_gpu && matches!(wish.length, Length::Days(days) if days * DAY < WEEK);
+        let mut with_cards = wish.clone();
+        let likely = if is_for_cpus { Card::CPU } else { Card::USUAL };
+        with_cards.expected.cards.get_or_insert(likely.into());
+        // If no preset can work, the smallest one explains why.
+        let (model, reason) = choose(&with_cards).unwrap_or_else(|| {
+            let reason = format!("Murmur chose the preset `{SMALLEST_PRESET}`, its smallest new model, because the days suffice for none.");
+            (SMALLEST_PRESET, reason)
+        });
+        let mut recipe = Self::for_model(&Wish {
+            model: model.to_owned(),
+            ..wish.clone()
+        })?;
+        recipe.model_reason = Some(reason);
+        Ok(recipe)
+    }
+}
 
 /// A preset with the run that fills the days.
 #[derive(Clone, Copy)]
@@ -147,7 +175,7 @@ impl Contest {
 }
 
 /// Returns the preset for a wish that names its cards and days, and the reason. Returns `None` if no preset can work.
-pub(super) fn choose(wish: &Wish) -> Option<(&'static str, String)> {
+fn choose(wish: &Wish) -> Option<(&'static str, String)> {
     // Large and small presets have different tokenizers, so each kind measures the text for itself.
     let contest = |first: Preset| {
         let wish = Wish {
