@@ -2,12 +2,22 @@
 //! validators, a few named members decide.
 
 use anyhow::Result;
+use coordinatorless::config::QuorumLoss;
+use coordinatorless::economics::Loophole;
 use observer::health::time;
 
 use super::RunPlan;
+use super::choices::choose;
 
 const AMONG_FRIENDS: &str = "This is a run among friends: you trust everybody who can join. The members that are online decide everything, so one that is alone can take the run.";
 const WAY_TO_ELECTORS: &str = "For a run with electors, add --private, --open or --set absence_secs=3d.";
+
+/// With validators, points wait for two days, so that a member's escrow outlasts its night.
+const VESTING_SECS: f64 = 2.0 * 24.0 * 3600.0;
+
+const WITH_VALIDATORS: &str = "This is a run with validators: you trust that fewer than a third of them lie, and the run waits while a third are away. Its founder is the only validator, and must be trusted entirely, until it names others. This kind of run is little tested, so do not rely on it for money yet.";
+
+const AUDITS_OF_VALIDATORS: &str = "False work does not pay: the validators audit a member more often the fewer points it has to lose, and its steps grow with those points.";
 
 impl RunPlan {
     /// Returns the `absence_secs` that the run stores. Without one, it has the setting's default.
@@ -26,7 +36,7 @@ impl RunPlan {
     pub(crate) fn kind_in_words(&self) -> Result<String> {
         let absence_secs = self.draft()?.to_typed().steering.absence_secs;
         Ok(if self.validated.is_some() {
-            super::validators::KIND.to_owned()
+            WITH_VALIDATORS.to_owned()
         } else if self.defaults_to_friends() {
             format!("{AMONG_FRIENDS} {WAY_TO_ELECTORS}")
         } else if absence_secs == 0 || !self.rules().allows_electorate() {
@@ -37,6 +47,32 @@ impl RunPlan {
                 time(absence_secs as f64)
             )
         })
+    }
+
+    /// Chooses the settings that validators need, and checks them. A run that is not open is private.
+    ///
+    /// # Errors
+    /// The run file names a setting that does not suit validators (exit code 2).
+    pub(super) fn suit_validators(&mut self) -> Result<()> {
+        self.assume_one_owner();
+        self.is_private = !self.is_open;
+        let rounds = (VESTING_SECS / self.shared.timing.collect_secs).ceil() as u64;
+        let rounds = rounds.max(4 * self.shared.verification.verdict_rounds).min(1 << 20);
+        choose! { self:
+            membership.on_quorum_loss = QuorumLoss::Halt, "A run with validators waits for them, and never forks.";
+            rewards.vesting_rounds = rounds, "Two days, so that a member still has points to lose after its night.";
+        }
+        self.draft().map(drop)
+    }
+
+    /// Says why cheating does not pay with validators, and warns of the savings that their audits miss.
+    pub(super) fn economics_of_validators(&self) -> String {
+        let loopholes = (self.economics()).loopholes(self.largest_quota(), self.shared.verification.max_distance);
+        let savings = loopholes
+            .iter()
+            .filter(|one| matches!(one, Loophole::SmallSavings { .. }));
+        let warnings = savings.map(|one| format!("\nWarning: some cheating pays in this run: {one}."));
+        warnings.fold(AUDITS_OF_VALIDATORS.to_owned(), |text, warning| text + &warning)
     }
 }
 

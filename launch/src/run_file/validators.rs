@@ -1,27 +1,16 @@
-//! A new run with validators: `validators` and `audit_steps` in its file, and the settings that follow from them.
+//! A new run with validators: `validators` and `audit_steps` in its file.
 
 use anyhow::Result;
+use coordinatorless::config::RunConfig;
 use coordinatorless::config::steering::keys;
-use coordinatorless::config::{QuorumLoss, RunConfig};
-use coordinatorless::economics::Loophole;
 use observer::output::usage;
 use toml::{Table, Value};
-
-use super::RunPlan;
-use super::choices::choose;
 
 pub(super) const VALIDATORS: &str = "validators";
 const AUDIT_STEPS: &str = "audit_steps";
 
 /// The name that stands for the founder's id.
 pub(super) const FOUNDER: &str = "self";
-
-/// Points wait for two days, so that a member's escrow outlasts its night.
-const VESTING_SECS: f64 = 2.0 * 24.0 * 3600.0;
-
-pub(super) const KIND: &str = "This is a run with validators: you trust that fewer than a third of them lie, and the run waits while a third are away. Its founder is the only validator, and must be trusted entirely, until it names others.";
-
-const AUDITS: &str = "False work does not pay: the validators audit a member more often the fewer points it has to lose, and its steps grow with those points.";
 
 /// The wish for validators in a run file. The founder is the first one, because the chain learns other keys only when they join.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -81,38 +70,11 @@ impl Validated {
     }
 }
 
-impl RunPlan {
-    /// Chooses the settings that validators need, and checks them. A run that is not open is private.
-    ///
-    /// # Errors
-    /// The run file names a setting that does not suit validators (exit code 2).
-    pub(super) fn suit_validators(&mut self) -> Result<()> {
-        self.assume_one_owner();
-        self.is_private = !self.is_open;
-        let rounds = (VESTING_SECS / self.shared.timing.collect_secs).ceil() as u64;
-        let rounds = rounds.max(4 * self.shared.verification.verdict_rounds).min(1 << 20);
-        choose! { self:
-            membership.on_quorum_loss = QuorumLoss::Halt, "A run with validators waits for them, and never forks.";
-            rewards.vesting_rounds = rounds, "Two days, so that a member still has points to lose after its night.";
-        }
-        self.draft().map(drop)
-    }
-
-    /// Says why cheating does not pay with validators, and warns of the savings that their audits miss.
-    pub(super) fn economics_of_validators(&self) -> String {
-        let loopholes = (self.economics()).loopholes(self.largest_quota(), self.shared.verification.max_distance);
-        let savings = loopholes
-            .iter()
-            .filter(|one| matches!(one, Loophole::SmallSavings { .. }));
-        let warnings = savings.map(|one| format!("\nWarning: some cheating pays in this run: {one}."));
-        warnings.fold(AUDITS.to_owned(), |text, warning| text + &warning)
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use coordinatorless::config::QuorumLoss;
+
     use super::super::tests::{parse, refused};
-    use super::*;
 
     #[test]
     fn validators_bring_the_settings_that_they_need() {
@@ -126,8 +88,16 @@ mod tests {
         );
         assert_eq!(config.membership.on_quorum_loss, QuorumLoss::Halt);
         assert_eq!(config.rewards.vesting_rounds, 2304);
-        assert_eq!(plan.kind_in_words().unwrap(), KIND);
-        assert!(plan.check_economics(false).unwrap().starts_with(AUDITS));
+        assert!(
+            plan.kind_in_words()
+                .unwrap()
+                .starts_with("This is a run with validators")
+        );
+        assert!(
+            plan.check_economics(false)
+                .unwrap()
+                .starts_with("False work does not pay")
+        );
         plan.must_fit(&config).unwrap();
         assert!(
             plan.must_fit(&parse("open = true", &[]).unwrap().draft().unwrap())
