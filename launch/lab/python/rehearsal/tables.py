@@ -45,6 +45,7 @@ FIXED_SETTINGS = {
         training.schedule.decay_tokens training.schedule.shape training.end_tokens""",
     "Members come and go, so no story could repeat its model.": "seed",
     "The kind of run decides it, and no story lasts long enough for a member to lapse.": "absence_secs",
+    "No story has validators; a swarm and a script with a contract play them.": "validators audit_steps",
     "It needs a second setting.": "training.compression.k_last training.compression.k_rounds",
     "Its other value turns audits off.": "training.optimizer.state",
     "Rounds of three seconds have no speed tests.": "verification.speed_test_secs",
