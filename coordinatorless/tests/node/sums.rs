@@ -1,5 +1,7 @@
 //! Four nodes sum by slice over real connections, and one of them lies.
 
+use std::sync::OnceLock;
+
 use coordinatorless::chain::members::MemberStatus;
 use coordinatorless::chain::slices::to_index;
 use coordinatorless::node::{Steering, SumError, Summer};
@@ -7,8 +9,15 @@ use coordinatorless::types::Slot;
 
 use super::*;
 
-/// Sums by hashing the pieces behind a salt, which only a liar has.
-struct Hashing(&'static [u8]);
+/// A wrong sum: its summer's position, its round and its slice.
+type Lie = (usize, Round, usize);
+
+/// Sums by hashing the pieces. The run's first sum is wrong, whichever peer the draw has given that seat. A peer that got all sums
+/// wrong would accuse the honest ones, and might be banned for that before it has had a seat.
+struct Hashing {
+    position: usize,
+    lie: Arc<OnceLock<Lie>>,
+}
 
 impl Summer for Hashing {
     fn check_piece(&self, _: Slot, _: usize, _: &Bytes) -> Result<(), SumError> {
@@ -19,8 +28,14 @@ impl Summer for Hashing {
         Ok(())
     }
 
-    fn sum(&self, _: Slot, _: usize, pieces: &[(u64, Bytes)]) -> Result<Vec<Bytes>, SumError> {
-        let all: Vec<&[u8]> = pieces.iter().map(|(_, piece)| &piece[..]).chain([self.0]).collect();
+    fn sum(&self, slot: Slot, slice: usize, pieces: &[(u64, Bytes)]) -> Result<Vec<Bytes>, SumError> {
+        let this = (self.position, slot.round, slice);
+        let salt: &[u8] = if *self.lie.get_or_init(|| this) == this {
+            b"lie"
+        } else {
+            b""
+        };
+        let all: Vec<&[u8]> = pieces.iter().map(|(_, piece)| &piece[..]).chain([salt]).collect();
         Ok(vec![Hash::of(&all.concat()).0.to_vec().into()])
     }
 }
@@ -97,21 +112,34 @@ async fn a_lying_summer_is_convicted_and_the_others_go_on() {
         let addr = node.net.addr().await;
         nodes.iter().for_each(|other| other.net.know(addr.clone()));
     }
-    let (mut status, mut running) = (nodes[0].status.subscribe(), tokio::task::JoinSet::new());
-    for (node, salt) in nodes.into_iter().zip([&b""[..], b"", b"", b"lie"]) {
+    let mut statuses: Vec<_> = nodes.iter().map(|node| node.status.subscribe()).collect();
+    let (lie, mut running) = (Arc::new(OnceLock::new()), tokio::task::JoinSet::new());
+    for (position, node) in nodes.into_iter().enumerate() {
         let steering = Steering::default();
-        steering.set_summer(Arc::new(Hashing(salt)));
+        steering.set_summer(Arc::new(Hashing {
+            position,
+            lie: lie.clone(),
+        }));
         running.spawn(node::run_steered(node, steering));
     }
+    timeout(6 * SOON, statuses[0].wait_for(|_| lie.get().is_some()))
+        .await
+        .unwrap()
+        .unwrap();
+    let liar = lie.get().unwrap().0;
+    let honest = (liar + 1) % all.len();
     let has_gone_on = |status: &Option<node::NodeStatus>| {
         let account = |at: usize| status.as_ref()?.chain.ledger.get(&all[at].id());
-        let both = account(0).zip(account(3));
+        let both = account(honest).zip(account(liar));
         both.is_some_and(|(honest, liar)| liar.convicted > Round(0) && honest.rounds >= liar.rounds + 3)
     };
-    let last = timeout(6 * SOON, status.wait_for(has_gone_on)).await.unwrap().unwrap();
+    let last = timeout(6 * SOON, statuses[honest].wait_for(has_gone_on))
+        .await
+        .unwrap()
+        .unwrap();
     let chain = &last.as_ref().unwrap().chain;
-    assert_eq!(chain.member(&all[3].id()).unwrap().status, MemberStatus::Banned);
-    for id in all[..3].iter().map(Keys::id) {
+    assert_eq!(chain.member(&all[liar].id()).unwrap().status, MemberStatus::Banned);
+    for id in all.iter().map(Keys::id).filter(|id| *id != all[liar].id()) {
         assert!(chain.is_active(&id) && chain.ledger.get(&id).unwrap().strikes == 0);
     }
 }
