@@ -49,7 +49,12 @@ fn shipped(protocol: u16) -> Vec<(String, Conditions, Scenario)> {
         let name = path.strip_prefix(SCENARIOS).unwrap().with_extension("");
         let name = name.to_str().unwrap();
         let mut file: toml::Table = fs::read_to_string(&path).unwrap().parse().unwrap();
-        let conditions = Conditions::take(&mut file).unwrap();
+        let mut conditions = Conditions::take(&mut file).unwrap();
+        // Where replays queue up, a sole founder may do nothing but audit, and then keeps all votes until it crashes (R5).
+        // Real peers train between two replays. The file cannot say so, because the digests of releases depend on it.
+        if name == "open/founder_dies" && protocol >= 20 {
+            conditions.machines.as_mut().unwrap().take_turns = true;
+        }
         let scenario = affordable(&file.to_string());
         let is_measurement = scenario.peers > LARGEST && name.contains('/');
         // `upgrade` plays two protocols.
