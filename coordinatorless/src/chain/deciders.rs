@@ -1,4 +1,4 @@
-//! Who decides what cannot be undone: who signs statements, who inherits from signers that leave, and who passes an amendment.
+//! The deciders of a run make its final decisions: they sign statements, inherit from signers that leave, and pass amendments.
 //!
 //! | case | the run | its rules |
 //! |---|---|---|
@@ -44,7 +44,7 @@ impl ChainState {
     }
 }
 
-/// Who signs (R30, R46).
+/// These methods name the signers of statements (R30, R46).
 impl Deciders<'_> {
     /// The signers that a new statement names.
     pub(crate) fn signers(self, config: &RunConfig) -> Vec<Signer> {
@@ -146,7 +146,7 @@ impl Deciders<'_> {
     }
 }
 
-/// Who passes an amendment (R32).
+/// These methods say whose votes pass an amendment (R32).
 impl Deciders<'_> {
     /// The deciders with their weights, sorted.
     pub(super) fn weights(self, first: &RunConfig) -> Vec<(PeerId, u64)> {

@@ -50,7 +50,7 @@ fn shipped(protocol: u16) -> Vec<(String, Conditions, Scenario)> {
         let name = name.to_str().unwrap();
         let mut file: toml::Table = fs::read_to_string(&path).unwrap().parse().unwrap();
         let mut conditions = Conditions::take(&mut file).unwrap();
-        // Where replays queue up, a sole founder may do nothing but audit, and then keeps all votes until it crashes (R5).
+        // A sole founder may do nothing but audit if replays queue up. The freeze of votes (R5) then leaves all votes with it.
         // Real peers train between two replays. The file cannot say so, because the digests of releases depend on it.
         if name == "open/founder_dies" && protocol >= 20 {
             conditions.machines.as_mut().unwrap().take_turns = true;
