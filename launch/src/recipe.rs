@@ -292,9 +292,11 @@ impl Recipe {
             .draft()
             .map_or(u64::MAX, |config| config.verification.verdict_rounds);
         let can_spread = self.card.is_cpu() && !plan.is_open && plan.param_count() < LARGE_MODEL;
+        // A pair has the shortest exchanges, so its replays need more of them.
+        let [few, many] = REPLAY_ROUNDS;
         let (wanted, why) = match members {
-            3.. if can_spread => (
-                needed + 2 * REPLAY_ROUNDS,
+            2.. if can_spread => (
+                needed + 2 * if members == 2 { many } else { few },
                 "Auditors then replay mostly during exchanges, and delay rounds less.",
             ),
             2.. if needed > usual => (needed, "An audit's data need several rounds on the members' lines."),

@@ -191,7 +191,12 @@ impl<'a> Sizing<'a> {
         }
     }
 
+    /// Two members of a small model each take the steps of a lone one, in half of its rounds. Steps of half the size would
+    /// spend most of the second member's time on Muon and on exchanges.
     fn wanted_rounds(&self) -> u64 {
+        if self.members == 2 && self.plan.param_count() < LARGE_MODEL {
+            return fewest_rounds(self.plan).min(FEW_ROUNDS);
+        }
         fewest_rounds(self.plan).max(OPEN_ROUNDS * u64::from(self.plan.is_open && self.is_crowd()))
     }
 

@@ -24,8 +24,8 @@ const MAX_CHOSEN_VESTING: u64 = 20_000;
 /// The time for the audit of a noisy round, and the `vesting_rounds` that leave ample room for it.
 pub(crate) const LONG_VERDICT_ROUNDS: u64 = 16;
 pub(crate) const AMPLE_VESTING: u64 = 200;
-/// An auditor spreads a replay over at most so many rounds.
-pub(crate) const REPLAY_ROUNDS: u64 = 4;
+/// The rounds over which an auditor spreads a replay: with [`LONG_VERDICT_ROUNDS`], and at most.
+pub(crate) const REPLAY_ROUNDS: [u64; 2] = [4, 8];
 /// A round is noisy if honest traces may differ by more than this.
 const NOISY_BOUND: f64 = 0.1;
 
@@ -35,7 +35,9 @@ pub(crate) fn replay_rounds(config: &RunConfig) -> u64 {
     let audits = &config.verification;
     let has_time = audits.verdict_rounds >= LONG_VERDICT_ROUNDS && audits.trace_bound <= NOISY_BOUND;
     if has_time && !config.to_typed().steering.open {
-        REPLAY_ROUNDS
+        // Half of the verdict's rounds are for the replay.
+        let [few, many] = REPLAY_ROUNDS;
+        many.min(few + (audits.verdict_rounds - LONG_VERDICT_ROUNDS) / 2)
     } else {
         0
     }

@@ -175,6 +175,21 @@ fn a_short_run_of_a_small_model_takes_larger_steps_at_a_higher_rate() {
 }
 
 #[test]
+fn two_members_of_a_small_model_take_the_steps_of_one() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    text(home);
+    for tokens in ["3M", "10M"] {
+        let [one, two] = [1, 2].map(|members| {
+            let words = format!("--model 1m --text text.txt --tokens {tokens} --card cpu --members {members}");
+            init(home, &words)["training"].clone()
+        });
+        assert_eq!(two["batch_sequences"], one["batch_sequences"], "{tokens}");
+        assert_eq!(two["optimizer"]["lr"], one["optimizer"]["lr"], "{tokens}");
+    }
+}
+
+#[test]
 fn audits_get_the_rounds_that_their_download_and_a_spread_replay_need() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
@@ -192,11 +207,12 @@ fn audits_get_the_rounds_that_their_download_and_a_spread_replay_need() {
         );
         file["verification"]["verdict_rounds"].as_u64()
     };
-    assert_eq!(verdict_rounds("--members 2 --line 100"), None);
+    assert_eq!(verdict_rounds("--members 1 --line 100"), None);
+    assert_eq!(verdict_rounds("--members 2 --line 100"), Some(24));
     assert_eq!(verdict_rounds("--members 4 --line 100 --open"), None);
     assert_eq!(verdict_rounds("--members 4 --line 100"), Some(16));
     assert!(verdict_rounds("--members 4 --line 1") > Some(16));
-    assert!(verdict_rounds("--members 2 --line 0.5") > Some(16));
+    assert!(verdict_rounds("--members 2 --line 0.5") > Some(24));
     let hasty = report(home, "plan init.toml --set verification.verdict_rounds=8");
     assert!(
         hasty["warnings"].to_string().contains("its verdict may come too late"),
