@@ -70,6 +70,15 @@ pub struct Machines {
     /// Whether a machine trains between two replays, as a real peer with one GPU does. Otherwise replays queue up.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub take_turns: bool,
+    /// The first protocol under which machines take turns anyway. It serves a scenario whose released digests depend on the queue.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    take_turns_since: Option<u16>,
+}
+
+impl Machines {
+    pub(super) fn take_turns_under(&self, protocol: u16) -> bool {
+        self.take_turns || self.take_turns_since.is_some_and(|first| protocol >= first)
+    }
 }
 
 /// Each peer's line to the internet, which all its transfers and messages share.

@@ -411,7 +411,7 @@ impl World {
             free_items: Vec::new(),
             partition: vec![0; scenario.peers],
             traffic: conditions.lines.clone().map(Traffic::new),
-            hardware: conditions.machines.as_ref().map(Hardware::new),
+            hardware: (conditions.machines.as_ref()).map(|machines| Hardware::new(machines, conditions.protocol)),
             index,
             peers,
             samples_audits: conditions.sampled,

@@ -49,12 +49,7 @@ fn shipped(protocol: u16) -> Vec<(String, Conditions, Scenario)> {
         let name = path.strip_prefix(SCENARIOS).unwrap().with_extension("");
         let name = name.to_str().unwrap();
         let mut file: toml::Table = fs::read_to_string(&path).unwrap().parse().unwrap();
-        let mut conditions = Conditions::take(&mut file).unwrap();
-        // A sole founder may do nothing but audit if replays queue up. The freeze of votes (R5) then leaves all votes with it.
-        // Real peers train between two replays. The file cannot say so, because the digests of releases depend on it.
-        if name == "open/founder_dies" && protocol >= 20 {
-            conditions.machines.as_mut().unwrap().take_turns = true;
-        }
+        let conditions = Conditions::take(&mut file).unwrap();
         let scenario = affordable(&file.to_string());
         let is_measurement = scenario.peers > LARGEST && name.contains('/');
         // `upgrade` plays two protocols.
