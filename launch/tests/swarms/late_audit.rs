@@ -2,6 +2,7 @@
 //! If they do not get its data, they reclaim the run. If it has finished the training with false work, they roll that back.
 
 use std::path::Path;
+use std::process::Stdio;
 
 use crate::common::{
     self, decided, ends_within, events, interrupt, json, murmur, said, status_says, until, up, wait, wait_for_rounds,
@@ -209,8 +210,14 @@ fn friends_reclaim_a_run_whose_last_member_serves_no_updates() {
         names.iter().all(|name| said(home, name).contains("cannot be had"))
     });
     common::refused(home, &["reclaim", "--member", "xyz", "--dir", "a"], 2, &["no member"]);
-    for mut command in names.map(|name| common::Running(common::command(home, &order(name)).spawn().unwrap())) {
+    let begin = |name| common::command(home, &order(name)).stderr(Stdio::piped()).spawn();
+    for mut command in names.map(|name| common::Running(begin(name).unwrap())) {
         assert_eq!(ends_within(&mut command.0, 150), Some(0), "{}", said(home, "a"));
+        let told = std::io::read_to_string(command.0.stderr.take().unwrap()).unwrap();
+        assert!(
+            told.contains("at most") && told.contains("of this member, from round"),
+            "{told}"
+        );
     }
     until(home, "the work of all four on the new branch", 150, || {
         let last = decided(home, "b").pop().unwrap();

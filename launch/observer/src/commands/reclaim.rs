@@ -7,11 +7,12 @@ use clap::Args;
 use coordinatorless::chain::ChainState;
 use coordinatorless::config::RunConfig;
 use coordinatorless::types::PeerId;
+use coordinatorless::wire::Signed;
 use serde_json::json;
 
 use super::ledger::{find_member, state_after};
 use crate::outbox::Outbox;
-use crate::output::{print_json, quoted, usage};
+use crate::output::{count, print_json, quoted, usage};
 use crate::peer_dir::{DirArg, PeerDir, is_in_use};
 
 const POLL: Duration = Duration::from_secs(1);
@@ -49,7 +50,9 @@ pub fn run(args: &ReclaimArgs) -> Result<()> {
         None => chain.last_attended_by(&me) != before.last_attended_by(&me),
     };
 
-    repeat_order(&dir, &config, &before, leader)?;
+    let mandate = sign(&dir, &config, &before, leader)?;
+    eprintln!("{}", price(&config, &before, &me, leader.is_some()));
+    Outbox::of(dir.path()).reclaim(&mandate)?;
     match leader {
         Some(leader) => eprintln!(
             "Waiting until {} and other electors, with more than half of the weight together, run this command. This peer does not train meanwhile. Ctrl-C ends the wait.",
@@ -63,7 +66,8 @@ pub fn run(args: &ReclaimArgs) -> Result<()> {
         if is_done(&chain) {
             break chain;
         }
-        repeat_order(&dir, &config, &chain, leader)?;
+        // The peer forgets the order after some seconds.
+        Outbox::of(dir.path()).reclaim(&sign(&dir, &config, &chain, leader)?)?;
     };
     if args.json {
         return print_json(&json!({ "leader": leader, "round": after.agreed.round }));
@@ -110,10 +114,37 @@ fn must_be_running(dir: &PeerDir) -> Result<()> {
     Ok(())
 }
 
-/// Gives the peer the order, which it forgets after some seconds.
-fn repeat_order(dir: &PeerDir, config: &RunConfig, chain: &ChainState, leader: Option<PeerId>) -> Result<()> {
+/// Signs the order for the running peer.
+fn sign(dir: &PeerDir, config: &RunConfig, chain: &ChainState, leader: Option<PeerId>) -> Result<Signed> {
     must_be_running(dir)?;
     let mandate = chain.sign_mandate(config, &dir.key()?, leader);
-    let mandate = mandate.map_err(|why| usage(format!("the run cannot be reclaimed, because {why}")))?;
-    Outbox::of(dir.path()).reclaim(&mandate)
+    mandate.map_err(|why| usage(format!("the run cannot be reclaimed, because {why}")))
+}
+
+/// Says how many points the order can cost this member.
+fn price(config: &RunConfig, chain: &ChainState, me: &PeerId, has_leader: bool) -> String {
+    if !has_leader {
+        return match chain.unaudited_points(config, me) {
+            0 => "This member keeps all its points.".to_owned(),
+            points => format!(
+                "This member can lose {} for work without a witness, because the run's end does not wait for its audit.",
+                count(points, "point")
+            ),
+        };
+    }
+    // A mandate allows no fork before the model on which its signer has last worked.
+    let attended = chain.last_attended_by(me).unwrap_or_default();
+    let grants = chain
+        .ledger
+        .get(me)
+        .into_iter()
+        .flat_map(|account| &account.provisional);
+    let points: u128 = grants
+        .filter(|grant| grant.round >= attended)
+        .map(|grant| grant.points)
+        .sum();
+    format!(
+        "A reclaim discards all work after the leader's last model. This order allows that for at most {} of this member, from round {attended} on.",
+        count(points, "point")
+    )
 }
