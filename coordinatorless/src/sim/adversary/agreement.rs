@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use rand::RngExt;
 
 use super::{Adversary, LiarContext, ProposalSwap, own_message};
+use crate::chain::validators::Validators;
 use crate::evm::Address;
-use crate::protocol::event::{Effect, Event};
+use crate::protocol::event::{Effect, Event, Timer};
 use crate::types::*;
 use crate::wire::{Body, HEADER, MAX_SMALL, Signed};
 
@@ -320,14 +321,22 @@ impl Adversary for RuleBreaker {
 
 /// The number of received messages that the liar keeps in order to repeat them.
 const KEPT_MESSAGES: usize = 256;
+/// The most messages that it repeats in a second. Peers answer its old heartbeats, and it may repeat a message after every answer,
+/// so its traffic could grow without end. Runs without validators have no limit, because the digests of releases depend on them.
+const REPLAYS_PER_SECOND: usize = 50;
 
 #[derive(Default)]
 pub(in crate::sim) struct Replayer {
     heard: Vec<Signed>,
+    /// The messages that it has repeated since its last tick.
+    replays: usize,
 }
 
 impl Adversary for Replayer {
     fn on_event(&mut self, ctx: &mut LiarContext<'_>, event: Event) -> Vec<Event> {
+        if matches!(event, Event::Timer(Timer::Tick)) {
+            self.replays = 0;
+        }
         if let Event::Message { message, .. } = &event {
             if self.heard.len() < KEPT_MESSAGES {
                 self.heard.push((**message).clone());
@@ -340,9 +349,11 @@ impl Adversary for Replayer {
     }
 
     fn on_effects(&mut self, ctx: &mut LiarContext<'_>, mut effects: Vec<Effect>) -> Vec<Effect> {
-        if self.heard.is_empty() || !ctx.rng.random_bool(0.2) {
+        let is_spent = self.replays >= REPLAYS_PER_SECOND && Validators::exist(ctx.chain());
+        if self.heard.is_empty() || is_spent || !ctx.rng.random_bool(0.2) {
             return effects;
         }
+        self.replays += 1;
         let at = ctx.rng.random_range(0..self.heard.len());
         let message = self.heard[at].clone();
         // The same message with the liar as its author. Receivers refuse it, since the signature no longer fits.
