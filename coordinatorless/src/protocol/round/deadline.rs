@@ -38,6 +38,8 @@ pub fn longest_round_secs(timing: &TimingConfig, bytes: u64) -> f64 {
 pub(in crate::protocol) struct Deadline {
     began: Micros,
     collect: Micros,
+    /// The time that members may need beyond `collect_secs`, because they exchange the last record's update after its decision.
+    delay: Micros,
     /// The last time at which this peer still lacked the model to train on.
     applied: Micros,
     /// The last time at which much was on its way, if that was so at the last look.
@@ -59,6 +61,11 @@ impl Deadline {
             applied: now,
             ..Self::default()
         }
+    }
+
+    /// Makes the deadline, and the limit up to which it moves, so much later.
+    pub fn delayed(self, delay: Micros) -> Self {
+        Self { delay, ..self }
     }
 
     /// Notes that this peer has not applied the last record until `now`.
@@ -99,7 +106,8 @@ impl Deadline {
     }
 
     pub fn at(&self) -> Micros {
-        (self.applied + self.collect).max(self.exchange).min(self.latest())
+        let earliest = self.applied + self.delay + self.collect;
+        earliest.max(self.exchange).min(self.latest())
     }
 
     /// Whether the deadline is later than `collect_secs` after the round's beginning.
@@ -115,11 +123,11 @@ impl Deadline {
     /// The time from which a missing decision counts towards a regroup (R20): the round's beginning, plus the time by
     /// which the exchange has moved the deadline.
     pub fn overdue_from(&self) -> Micros {
-        self.began.max(self.exchange().saturating_sub(self.collect))
+        (self.began + self.delay).max(self.exchange().saturating_sub(self.collect))
     }
 
     pub fn latest(&self) -> Micros {
         let transfers = (self.bytes / SLOWEST_LINE).saturating_mul(SECOND);
-        (self.began + MOST * self.collect).saturating_add(transfers)
+        (self.began + self.delay + MOST * self.collect).saturating_add(transfers)
     }
 }

@@ -3,16 +3,40 @@
 //! The proposer waits for every living member with batches, up to the deadline. A voter waits as long before it accepts a record
 //! that leaves one of them out, so a lying proposer gains nothing by haste.
 //!
-//! Validators have fast lines, and decide a record before the members have its updates. So members begin late, and the deadline
-//! follows them. It does so only up to [`MOST`] times `collect_secs`, since cheats may have any share of the batches.
+//! Validators have fast lines, and decide a record before the members have its update, so members begin late. The deadline
+//! therefore adds the [`exchange_time`] on the planned line, which holds however fast all other members are. If members with a
+//! third of the batches are slower still, the deadline follows them. It does so only up to [`MOST`] times `collect_secs`, since
+//! cheats may have any share of the batches.
 
 use super::contributions::CHANCES;
 use super::peers::Peers;
+use crate::chain::sums::seats::SUMMERS;
 use crate::chain::validators::Validators;
 use crate::protocol::context::Context;
 use crate::types::*;
 
 const MOST: u64 = 2;
+/// The upload rate of a home line in Mbit/s, for runs that set no `line_mbit`.
+const HOME_LINE_MBIT: f64 = 20.0;
+
+/// The time that a member with the planned line needs besides its training; 0 in a run without validators.
+///
+/// Members pass the last record's update on to each other, so each uploads it about once. Then a member sends its own contribution to
+/// the summers, or to as many validators. Only counted bytes lengthen the time, and the run limits these.
+pub(in crate::protocol) fn exchange_time(ctx: &Context) -> Micros {
+    let last = ctx.history.get(&ctx.chain.agreed.round);
+    let Some((_, last)) = last.filter(|_| Validators::exist(&ctx.chain)) else {
+        return 0;
+    };
+    let bytes = |blobs: &[Contribution]| blobs.iter().map(|one| one.commit.len as f64).sum::<f64>();
+    let contributions = &last.record.contributions;
+    let own = bytes(contributions) / contributions.len().max(1) as f64;
+    let mbit = match ctx.settings.scale.line_mbit {
+        0.0 => HOME_LINE_MBIT,
+        mbit => mbit.max(1.0),
+    };
+    micros((bytes(&last.record.update()) + SUMMERS as f64 * own) / (mbit * 125_000.0))
+}
 
 /// Whether a round waits for this member until its deadline, if the member is alive and has batches.
 pub(in crate::protocol) fn is_awaited(ctx: &Context, id: &PeerId) -> bool {

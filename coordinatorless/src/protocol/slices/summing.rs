@@ -39,7 +39,7 @@ impl Summing {
         };
         let mut seats: Vec<OpenSeat> = (0..ctx.seats.slices()).filter_map(own).collect();
         seats.sort_by_key(|one| one.seat.1);
-        let deadline = Deadline::new(&ctx.settings.timing, ctx.now);
+        let deadline = Deadline::new(&ctx.settings.timing, ctx.now).delayed(workers::exchange_time(ctx));
         Self { seats, deadline }
     }
 

@@ -43,7 +43,8 @@ impl State {
         // A member sends all sums once on average, and its own pieces take less.
         let slicing = ctx.chain.slicing(&ctx.config);
         let bytes = slicing.map_or(0, |slicing| 2 * slicing.count as u64 * slicing.sum_bytes);
-        ctx.deadline = Deadline::new(&ctx.settings.timing, ctx.now).expecting(bytes);
+        let deadline = Deadline::new(&ctx.settings.timing, ctx.now).expecting(bytes);
+        ctx.deadline = deadline.delayed(workers::exchange_time(ctx));
         ctx.observing = !votes;
         self.follow_statements();
         self.start_slices();

@@ -25,10 +25,10 @@ fn played(conditions: &Conditions, scenario: &Scenario) -> Measured {
     measured
 }
 
-/// The share of the rounds after round 12 that count the work of these peers.
-fn counted(measured: &Measured, scenario: &Scenario, peers: std::ops::Range<usize>) -> f64 {
-    let ids: Vec<_> = peers.map(|peer| scenario.keys(peer).id()).collect();
-    let records = &measured.records[12..];
+/// The share of the rounds after round `after` that count the work of the peers that are no validators.
+fn counted(measured: &Measured, scenario: &Scenario, after: usize) -> f64 {
+    let ids: Vec<_> = (4..scenario.peers).map(|peer| scenario.keys(peer).id()).collect();
+    let records = &measured.records[after..];
     let work = records.iter().flat_map(|one| &one.record.contributions);
     work.filter(|one| ids.contains(&one.member)).count() as f64 / (ids.len() * records.len()) as f64
 }
@@ -56,27 +56,62 @@ fn the_run_goes_on_without_one_validator_and_waits_without_two() {
 
 #[test]
 fn the_checker_reports_the_broken_promise_if_half_of_the_validators_lie() {
-    let (mut conditions, mut scenario) = with_strangers(2);
-    conditions.end_tokens = Some(300_000);
-    scenario.limit_secs = 600.0;
-    scenario.liars = vec![Liars {
-        kind: LiarKind::FalseAccuser,
-        peers: vec![2, 3],
-    }];
-    let violations = measure(&conditions, &scenario).report.violations;
-    assert!(
-        violations
-            .iter()
-            .any(|one| one.invariant == "with validators, honest work is paid"),
-        "{violations:#?}"
-    );
+    for kind in [LiarKind::FalseAccuser, LiarKind::DeafAuditor] {
+        let (mut conditions, mut scenario) = with_strangers(2);
+        conditions.end_tokens = Some(300_000);
+        scenario.limit_secs = 600.0;
+        scenario.liars = vec![Liars { kind, peers: vec![2] }];
+        played(&conditions, &scenario);
+
+        scenario.liars[0].peers.push(3);
+        let violations = measure(&conditions, &scenario).report.violations;
+        let is_unpaid = |one: &Violation| one.invariant == "with validators, honest work is paid";
+        assert!(violations.iter().any(is_unpaid), "{kind:?}: {violations:#?}");
+    }
 }
 
 #[test]
 fn members_on_slow_lines_count_beside_a_lying_proposer() {
     let (conditions, scenario) = read_file("validators/slow_lines");
-    let share = counted(&played(&conditions, &scenario), &scenario, 4..10);
+    let share = counted(&played(&conditions, &scenario), &scenario, 2);
     assert!(share >= 0.99, "{share}");
+}
+
+#[test]
+fn one_member_on_a_slow_line_counts_among_fast_ones() {
+    let (mut conditions, mut scenario) = read_file("validators/slow_lines");
+    conditions.lines.as_mut().unwrap().rates = vec![50.0; scenario.peers - 1];
+    // All are founders, and one step fills a round.
+    (scenario.faults, scenario.liars) = Default::default();
+    (scenario.rounds, scenario.batch_secs) = (8, 3.9);
+    assert_eq!(counted(&played(&conditions, &scenario), &scenario, 1), 1.0);
+}
+
+#[test]
+fn one_key_that_withholds_its_updates_stretches_rounds_only_by_the_exchange() {
+    let (conditions, mut scenario) = read_file("validators/slow_lines");
+    scenario.rounds = 8;
+    scenario.liars = vec![Liars {
+        kind: LiarKind::Withholder,
+        peers: vec![9],
+    }];
+    // Thirteen contributions of 2 MB take 10.4 s at 20 Mbit/s, and the agreement takes under a second.
+    let longest = scenario.timing.collect_secs + 10.4 + 1.0;
+    let secs = played(&conditions, &scenario).report.virtual_secs;
+    assert!(secs <= 8.0 * longest, "{secs}");
+}
+
+#[test]
+#[ignore = "nightly"]
+fn a_crowd_on_home_lines_counts_beside_a_lying_summer_or_proposer() {
+    for kind in [SliceLie::ColludersOnly, SliceLie::ChoosyProposer] {
+        let (mut conditions, scenario) = read_file("validators/crowd");
+        conditions.slices.as_mut().unwrap().liars[0].kind = kind;
+        let measured = played(&conditions, &scenario);
+        let share = counted(&measured, &scenario, 0);
+        println!("{kind:?}: {share:.4} count, in {:.0} s", measured.report.virtual_secs);
+        assert!(share >= 0.99, "{kind:?}: {share}");
+    }
 }
 
 #[test]
@@ -98,7 +133,7 @@ fn one_lying_validator_steers_no_sum() {
             "{kind:?}: {}",
             own.len()
         );
-        let share = counted(&measured, &scenario, 4..8);
+        let share = counted(&measured, &scenario, 12);
         assert!(share >= 0.99, "{kind:?}: {share}");
     }
 }
