@@ -323,7 +323,8 @@ impl ChainState {
         let (round, batch) = (record.slot.round, base.batch_tokens(config));
         let horizon = self.remembered_rounds(config);
         // A lone member can make rounds as fast as it likes, so they must not raise its multiplier.
-        let is_witnessed = base.is_witnessed(record);
+        // With validators, the escrow is the reason to keep a key, and equal work earns equal points (R55).
+        let raises_multiplier = base.is_witnessed(record) && !Validators::exist(base);
         let forgives = base.rules(config).trusts_members();
         let working = assignment.members.iter().filter_map(|(id, _)| base.member(id));
         let fastest = working.map(|member| member.speed).max().unwrap_or(MEAN_SPEED);
@@ -335,7 +336,7 @@ impl ChainState {
             let quota = assignment.quota(id);
             let is_convicted_validator = Validators::include(self, id) && self.is_convicted(id);
             let Some(member) = self.member_mut(id) else { continue };
-            let lives = !member.speed_test_failed && is_witnessed;
+            let lives = !member.speed_test_failed && raises_multiplier;
             let is_first_work = member.work.iter().all(|(at, _)| *at < member.joined);
             if forgives && is_first_work && tokens / batch >= quota {
                 member.speed = assignment::speed_on_arrival(member.speed, member.missed_rounds, fastest);

@@ -51,7 +51,8 @@ pub struct Account {
     /// Rounds in which this peer's work was counted.
     pub rounds: u64,
     /// Rounds in which this peer's work was counted, except those from a failed speed test to the next one that it
-    /// passed. The liveness multiplier, a factor on the peer's points, grows with their number.
+    /// passed. The liveness multiplier, a factor on the peer's points, grows with their number. It stays 0 in a run
+    /// with validators.
     pub rewarded_rounds: u64,
     /// Audits by this peer that earned a reward.
     pub audits: u64,

@@ -2,6 +2,7 @@
 //!
 //! A few validators can replay only a small part of a crowd's work. At a flat rate that low, a new key would gain many rounds by
 //! lying until it is caught. A key's *escrow* is its points that a conviction would take, measured in tokens.
+//! It takes the place of the multiplier for long membership, so a token earns the same points under every key.
 //!
 //! **The rate follows the escrow.** Each validator replays a claim of `c` tokens with the chance `c / (h E + c)`. Here `E` is the escrow,
 //! and `h` the fewest validators that are more than a third. Every quorum has so many honest ones. All of these miss a false claim with
@@ -18,7 +19,6 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::Validators;
 use crate::chain::checks::open_audits::{AuditableRound, Claim};
-use crate::chain::money::ledger::liveness_millionths;
 use crate::chain::state::ChainState;
 use crate::config::RunConfig;
 use crate::types::*;
@@ -78,10 +78,8 @@ impl Validators<'_> {
             |earned: u64| earned + ESCROW_AGE <= round.0 && earned + rewards.vesting_rounds > last_conviction;
         let at_stake = account.provisional.iter().filter(|grant| is_at_stake(grant.round.0));
         let points = at_stake.fold(0_u128, |sum, grant| sum.saturating_add(grant.points));
-        // A point is a billion operations, and the multiplier is in millionths.
-        let multiplier = liveness_millionths(account.rewarded_rounds.saturating_mul(rewards.nominal_round_secs));
-        let tokens =
-            points.saturating_mul(10_u128.pow(15)) / (u128::from(rewards.flops_per_token) * u128::from(multiplier));
+        // A point is a billion operations.
+        let tokens = points.saturating_mul(10_u128.pow(9)) / u128::from(rewards.flops_per_token);
         tokens.min(u64::MAX.into())
     }
 

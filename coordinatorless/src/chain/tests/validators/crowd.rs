@@ -9,6 +9,7 @@ use rand_chacha::ChaCha12Rng;
 use super::*;
 use crate::chain::audits::{key, trace_request_deadline};
 use crate::chain::border::Entries;
+use crate::chain::checks::open_audits::Dispute;
 use crate::chain::lottery::{Proof, ROW_OPERATIONS, WINNERS};
 use crate::chain::open::places::{Application, SignedApplication};
 
@@ -25,6 +26,8 @@ enum Conduct {
     LiesAndLeaves(u64),
     /// Works for so many rounds, invents and hides two, invents one that it opens, and takes a new key.
     Hides(u64),
+    /// Invents one round in so many, and takes a new key only when it is convicted.
+    LiesEvery(u64),
 }
 
 struct Machine {
@@ -42,8 +45,10 @@ struct Crowd {
     run: Run,
     rng: ChaCha12Rng,
     machines: Vec<Machine>,
-    /// The validators that audit. The others lie or are away.
+    /// The number of validators that audit. If there are fewer than four, the last validator lies, and any further one is away.
     auditors: usize,
+    /// What an honest replay finds, for each round and member.
+    findings: BTreeMap<(Round, PeerId), Finding>,
     verdicts: Vec<SignedVerdict>,
 }
 
@@ -66,6 +71,7 @@ impl Crowd {
         Self {
             machines: machines.map(machine).collect(),
             verdicts: Vec::new(),
+            findings: BTreeMap::new(),
             auditors,
             run,
             rng,
@@ -91,6 +97,7 @@ impl Crowd {
                 Conduct::LiesAndLeaves(from) if rounds >= from => (Finding::Mismatch, rounds >= from + 3),
                 Conduct::Hides(from) if rounds >= from + 2 => (Finding::Mismatch, rounds >= from + 3),
                 Conduct::Hides(from) if rounds >= from => (Finding::NotOpened, false),
+                Conduct::LiesEvery(period) if (rounds + 1) % period == 0 => (Finding::Mismatch, false),
                 _ => (Finding::Match, false),
             };
             let is_on = (slot.round.0 + DAY - machine.shift.0) % DAY < machine.shift.1;
@@ -124,11 +131,12 @@ impl Crowd {
                 changes.push(Change::Join(join.clone(), id, UNSIGNED));
             } else if let steps @ 1.. = assignment.quota(&id) {
                 machine.trained += steps * u64::from(finding == Finding::Match);
-                work.insert(id, (steps * batch, finding));
+                work.insert(id, steps * batch);
+                self.findings.insert((slot.round, id), finding);
             }
         }
 
-        let contribution = |(member, (tokens, _)): (&PeerId, &(u64, Finding))| Contribution {
+        let contribution = |(member, tokens): (&PeerId, &u64)| Contribution {
             member: *member,
             commit: Commit {
                 tokens: *tokens,
@@ -139,6 +147,7 @@ impl Crowd {
         // Reports of missing openings come as late as matches.
         let is_due = |one: &mut SignedVerdict| {
             one.verdict.finding == Finding::Mismatch
+                || one.verdict.draw > 0
                 || chain.agreed.round > trace_request_deadline(&config.verification, one.verdict.slot.round)
         };
         let mut verdicts: Vec<SignedVerdict> = self.verdicts.extract_if(.., is_due).collect();
@@ -166,43 +175,47 @@ impl Crowd {
             ..Entries::default()
         };
         self.run.chain = chain.advance(config, &chain.draft(config, draft), entries).0;
-        self.audit(slot, &work);
+        self.audit(slot);
     }
 
-    /// Lets the honest validators audit the last round, and vote in disputes.
-    fn audit(&mut self, slot: Slot, work: &BTreeMap<PeerId, (u64, Finding)>) {
+    /// Lets the validators audit the last round, and vote in disputes. The liar vouches for false work and accuses true work.
+    fn audit(&mut self, slot: Slot) {
         let chain = &self.run.chain;
-        let drawn = chain.selection(&self.run.config, chain.auditable(slot.round).unwrap());
-        for auditor in self.run.keys[..self.auditors].iter().map(Keys::id) {
-            let is_found = |(id, (_, finding)): &(&PeerId, &(u64, Finding))| {
-                *finding == Finding::NotOpened || drawn.selects(&auditor, id, self.rng.random())
+        let auditable = chain.auditable(slot.round).unwrap();
+        let drawn = chain.selection(&self.run.config, auditable);
+        for at in (0..4).filter(|at| *at < self.auditors || *at == 3) {
+            let (auditor, lies) = (self.run.keys[at].id(), at >= self.auditors);
+            let finding = |round, member| match self.findings[&(round, member)] {
+                Finding::Match if lies => Finding::Mismatch,
+                _ if lies => Finding::Match,
+                finding => finding,
             };
-            let audits = work
-                .iter()
-                .filter(is_found)
-                .map(|(id, (_, finding))| (slot.round, *id, 0, *finding));
-            let disputes = chain
-                .agreed
-                .disputes
-                .iter()
-                .map(|open| (open.round, open.member, 1, Finding::Mismatch));
-            self.verdicts.extend(
-                audits
-                    .chain(disputes)
-                    .map(|(round, member, draw, finding)| SignedVerdict {
-                        auditor,
-                        verdict: Verdict {
-                            slot: Slot { round, ..slot },
-                            member,
-                            draw,
-                            selection: None,
-                            finding,
-                            distance_nanos: 0,
-                            replay_proof: None,
-                        },
-                        signature: UNSIGNED,
-                    }),
-            );
+            let verdict = |round, member, draw, finding| SignedVerdict {
+                auditor,
+                verdict: Verdict {
+                    slot: Slot { round, ..slot },
+                    member,
+                    draw,
+                    selection: None,
+                    finding,
+                    distance_nanos: 0,
+                    replay_proof: None,
+                },
+                signature: UNSIGNED,
+            };
+            for member in auditable.work.iter().map(|claim| claim.member) {
+                let is_drawn = drawn.selects(&auditor, &member, self.rng.random());
+                match finding(slot.round, member) {
+                    found if is_drawn || found == Finding::NotOpened => {
+                        self.verdicts.push(verdict(slot.round, member, 0, found));
+                    }
+                    // A report of a missing opening needs no draw.
+                    Finding::Mismatch if lies => self.verdicts.push(verdict(slot.round, member, 0, Finding::NotOpened)),
+                    _ => {}
+                }
+            }
+            let vote = |open: &Dispute| verdict(open.round, open.member, 1, finding(open.round, open.member));
+            self.verdicts.extend(chain.agreed.disputes.iter().map(vote));
         }
     }
 
@@ -225,10 +238,25 @@ fn gain(conduct: Conduct, auditors: usize, seeds: std::ops::Range<u64>) -> f64 {
         let machines = (0..20).map(|at| (if at < 2 { Conduct::Honest } else { conduct }, (0, DAY)));
         let mut crowd = Crowd::new(seed, auditors, machines);
         (0..150).for_each(|_| crowd.play_round());
+        assert_eq!(listed(&crowd.run), [0, 1, 2, 3]);
         crowd.close(21);
         for machine in &crowd.machines {
             let is_honest = machine.conduct == Conduct::Honest;
-            assert!(!is_honest || crowd.points(machine, |one| one.slashed + one.unpaid) == 0.0);
+            if is_honest {
+                assert!(machine.keys.len() == 1 && machine.trained > 0, "seed {seed}");
+                assert!(
+                    crowd
+                        .run
+                        .chain
+                        .member(&machine.keys[0])
+                        .is_none_or(|one| one.status != MemberStatus::Banned)
+                );
+                assert_eq!(
+                    crowd.points(machine, |one| one.slashed + one.unpaid),
+                    0.0,
+                    "seed {seed}"
+                );
+            }
             let sum = &mut sums[usize::from(is_honest)];
             sum[0] += crowd.points(machine, |one| one.vested + one.provisional_points());
             sum[1] += machine.trained as f64;
@@ -254,42 +282,69 @@ fn cheats_with_nine_tenths_of_the_machines_gain_nothing_by_leaving_or_hiding() {
 #[ignore = "nightly"]
 fn no_cheat_gains_even_if_one_validator_lies_and_another_is_away() {
     for auditors in [4, 3, 2] {
-        for from in [0, 3, 12, 40] {
-            for conduct in [Conduct::LiesAndLeaves(from), Conduct::Hides(from)] {
-                let gain = gain(conduct, auditors, 0..10);
-                println!("{auditors} auditors, {conduct:?}: {gain:.3}");
-                assert!(gain <= 1.05, "{auditors} auditors, {conduct:?}: {gain}");
-            }
+        let leaving = [0, 3, 12, 40].map(|from| [Conduct::LiesAndLeaves(from), Conduct::Hides(from)]);
+        for conduct in leaving.into_iter().flatten().chain([4, 16, 64].map(Conduct::LiesEvery)) {
+            let gain = gain(conduct, auditors, 0..10);
+            println!("{auditors} auditors, {conduct:?}: {gain:.3}");
+            assert!(gain <= 1.05, "{auditors} auditors, {conduct:?}: {gain}");
         }
     }
+}
+
+/// Lets volunteers of all time zones work for so many days, each for its `hours` a day. Checks that all points are final within
+/// 54 hours, and that each share is within 2% of its work.
+fn assert_fair_pay(seed: u64, days: u64, hours: &[u64]) {
+    let (count, delay) = (hours.len() as u64, 54 * DAY / 24);
+    let shift = |(at, hours): (u64, &u64)| (Conduct::Honest, (at * DAY / count, hours * DAY / 24));
+    let mut crowd = Crowd::new(seed, 4, (0..).zip(hours).map(shift));
+    let of_each = |crowd: &Crowd, part: fn(&ledger::Account) -> u128| {
+        Vec::from_iter(crowd.machines.iter().map(|machine| crowd.points(machine, part)))
+    };
+    let mut earned = Vec::new();
+    for round in 0..days * DAY + delay {
+        match round < days * DAY {
+            true => crowd.play_round(),
+            false => crowd.close(1),
+        }
+        earned.push(of_each(&crowd, |one| one.vested + one.provisional_points()));
+        if let Some(then) = round.checked_sub(delay) {
+            let mut pairs = std::iter::zip(of_each(&crowd, ledger::Account::final_points), &earned[then as usize]);
+            assert!(
+                pairs.all(|(paid, due)| paid >= *due),
+                "the points of round {then} are late"
+            );
+        }
+    }
+
+    let lost = of_each(&crowd, |one| one.provisional_points() + one.unpaid + one.slashed);
+    assert_eq!(lost.iter().sum::<f64>(), 0.0);
+    let points = of_each(&crowd, ledger::Account::final_points);
+    let total = |part: fn(&Machine) -> u64| crowd.machines.iter().map(part).sum::<u64>() as f64;
+    let (all_points, all_steps) = (points.iter().sum::<f64>(), total(|one| one.trained));
+    let mut worst = 0.0_f64;
+    for (machine, points) in crowd.machines.iter().zip(points) {
+        let share = points / all_points / (machine.trained as f64 / all_steps);
+        assert!((share - 1.0).abs() <= 0.02, "{} rounds a day: {share}", machine.shift.1);
+        worst = worst.max((share - 1.0).abs());
+    }
+    let online = (days * hours.iter().sum::<u64>() * DAY / 24 * STEPS) as f64;
+    println!(
+        "seed {seed}: shares are off by at most {worst:.4}; {:.3} of the time is training, and {:.3} tests",
+        all_steps / online,
+        total(|one| one.tested) / online
+    );
+}
+
+#[test]
+fn a_step_earns_the_same_with_four_hours_a_day_as_with_all() {
+    assert_fair_pay(0, 1, &[24, 4]);
 }
 
 #[test]
 #[ignore = "nightly"]
 fn volunteers_of_all_time_zones_get_the_shares_of_their_work_within_54_hours() {
-    let hours = 8;
-    let shifts = (0..128).map(|at| (Conduct::Honest, (at * DAY / 128, hours * DAY / 24)));
-    let mut crowd = Crowd::new(hours, 4, shifts);
-    (0..7 * DAY).for_each(|_| crowd.play_round());
-    crowd.close(54 * DAY / 24);
-    let total = |part: &dyn Fn(&Machine) -> f64| crowd.machines.iter().map(part).sum::<f64>();
-    let (points, steps) = (
-        total(&|one| crowd.points(one, |one| one.vested)),
-        total(&|one| one.trained as f64),
-    );
-    for machine in &crowd.machines {
-        assert_eq!(
-            crowd.points(machine, |one| one.provisional_points() + one.unpaid + one.slashed),
-            0.0
-        );
-        let share = crowd.points(machine, |one| one.vested) / points / (machine.trained as f64 / steps);
-        assert!((share - 1.0).abs() <= 0.02, "{hours} hours: {share}");
+    for hours in [8, 4] {
+        println!("{hours} hours a day");
+        (0..3).for_each(|seed| assert_fair_pay(seed, 7, &[hours; 128]));
     }
-    let online = (128 * 7 * hours * DAY / 24 * STEPS) as f64;
-    let tests = total(&|one| one.tested as f64);
-    println!(
-        "{hours} hours: {:.3} of the time is training, and {:.3} tests",
-        steps / online,
-        tests / online
-    );
 }
