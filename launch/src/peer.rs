@@ -17,6 +17,7 @@ pub(crate) mod compute;
 pub mod context;
 mod copying;
 pub(crate) mod data;
+pub(crate) mod duty;
 pub(crate) mod joining;
 mod learning;
 pub(crate) mod lifecycle;

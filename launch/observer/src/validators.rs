@@ -2,10 +2,22 @@
 
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::statements::Signer;
+use coordinatorless::config::RunConfig;
 use coordinatorless::internal::Validators;
 use coordinatorless::types::PeerId;
 
 use crate::peer_dir::OwnSettings;
+
+/// The end of the evidence against a convicted validator, which is not banned.
+pub const KEEPS_ITS_VOTE: &str = ". A validator keeps its vote until the others replace it";
+
+/// Returns the steps that each validator replays in a round at most, under these settings.
+pub fn audit_steps(config: &RunConfig) -> u64 {
+    match config.to_typed().steering.audit_steps {
+        0 => config.membership.max_quota.div_ceil(2),
+        steps => steps,
+    }
+}
 
 /// Says what a run with so many validators survives, as a clause.
 pub fn tolerance(count: usize) -> String {

@@ -126,6 +126,7 @@ pub fn run(args: &ProposeArgs) -> Result<()> {
     }
     eprintln!("Amendment {} to the run {}:", id.short(), first.name);
     lines.iter().for_each(|line| eprintln!("  {line}"));
+    signer.warn_of_duty(&motion);
     if !args.yes {
         ask()?;
     }

@@ -9,12 +9,13 @@ use clap::{Args, ValueEnum};
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::amendments::Ballot;
 use coordinatorless::config::RunConfig;
+use coordinatorless::config::steering::keys;
 use coordinatorless::internal::Rules;
 use coordinatorless::notice::printable;
 use coordinatorless::store::Store;
 use coordinatorless::types::{Hash, PeerId, Round};
 use coordinatorless::wire::{Keys, Scheme};
-use observer::amendments::{Amendments, OpenAmendment};
+use observer::amendments::{Amendments, Motion, OpenAmendment};
 use observer::awaited::ballots_in_words;
 use observer::events::now;
 use observer::outbox::Outbox;
@@ -24,6 +25,7 @@ use observer::slots;
 use observer::stored_state::newest_state;
 use serde_json::json;
 
+use crate::peer::duty;
 use crate::peer::steering::withdrawal::withdrawal_of;
 
 /// How long a peer may take to read its outbox.
@@ -166,6 +168,23 @@ impl Signer {
             )));
         }
         Ok(())
+    }
+
+    /// Warns if an amendment gives this peer more audits as a validator than its device can replay.
+    pub fn warn_of_duty(&self, motion: &Motion) {
+        let of_duty = [keys::VALIDATORS, keys::AUDIT_STEPS].into_iter().filter_map(|key| {
+            let change = motion.changes.iter().find(|change| key.ends_with(&change.key))?;
+            Some((key.to_owned(), change.new.clone()?))
+        });
+        let set = Vec::from_iter(of_duty);
+        if self.is_peer
+            && !set.is_empty()
+            && let Ok(amended) = self.chain.settings(&self.first).with(&set)
+            && amended.to_typed().steering.validators.contains(&self.keys.id())
+            && let Ok(local) = self.dir.own_settings()
+        {
+            duty::warn_if_slow(&amended, &self.dir, local.device.as_deref());
+        }
     }
 
     /// Votes on an amendment. The peer signs a yes of its own key only when it is ready for the change.
@@ -318,6 +337,9 @@ pub fn run(args: &VoteArgs) -> Result<()> {
         return signer.withdraw(open, args.signer.json);
     }
     signer.must_have_vote()?;
+    if args.vote == Vote::Yes {
+        signer.warn_of_duty(&open.motion);
+    }
     signer.vote(id, args.vote == Vote::Yes)?;
     vote_with_all(&others, id, args.vote == Vote::Yes);
     signer.report(id, args.signer.json)

@@ -3,8 +3,9 @@
 use std::path::Path;
 
 use anyhow::Result;
-use observer::output::describe;
+use observer::output::{count, describe};
 use observer::peer_dir::{OwnSettings, PeerDir};
+use observer::validators::audit_steps;
 use tch::Device;
 
 use super::check::{Check, State};
@@ -13,6 +14,7 @@ use super::entry::check_entry;
 use super::steps::{Figures, Steps};
 use super::subject::Subject;
 use crate::device::fault::catch;
+use crate::peer::duty;
 use crate::peer::resources::capacity;
 
 /// Passes each check to `add` as soon as it is done. Returns the figures, unless training has failed.
@@ -39,7 +41,33 @@ pub fn check_run(
         add(catch(|| check_entry(config, device, figures.tokens_per_sec))
             .unwrap_or_else(|error| failed("entry", error)));
     }
+    if !config.to_typed().steering.validators.is_empty() {
+        add(check_duty(subject, figures.tokens_per_sec));
+    }
     Some(figures)
+}
+
+/// Says whether this device could be a validator. Only a founder must be one, and only a founder has the run file.
+fn check_duty(subject: &Subject, tokens_per_sec: f64) -> Check {
+    let is_founder = subject.members.is_some();
+    let (state, text) = match duty::lack(&subject.config, tokens_per_sec) {
+        None => (
+            State::Ok,
+            format!(
+                "fast enough for a validator, which replays up to {} in a round, and must stay online",
+                count(audit_steps(&subject.config), "step")
+            ),
+        ),
+        Some(lack) if is_founder => (
+            State::Warning,
+            format!("too slow for the founder, which is the first validator: {lack}"),
+        ),
+        Some(lack) => (
+            State::Ok,
+            format!("this machine may train, but should not become a validator: {lack}"),
+        ),
+    };
+    Check::new("audits", state, text)
 }
 
 /// See [`Steps::noise`].

@@ -12,6 +12,7 @@ use observer::validators::unfit_option;
 
 use super::directory::OpenPeer;
 use super::invocation::Invocation;
+use crate::peer::duty;
 use crate::peer::resources::capacity;
 
 /// Refuses the options that would harm the run, and warns of those that cannot act as the user expects.
@@ -19,9 +20,8 @@ pub fn check_options(peer: &OpenPeer, invocation: &Invocation) -> Result<()> {
     let (agreed, me) = (peer.dir.agreed_config()?, peer.keys.id());
     let chain = newest_state(&peer.store)?.unwrap_or_else(|| ChainState::genesis_of(agreed.id(), &agreed.settings));
     let (protocol, local) = (chain.protocol(&agreed.settings), &peer.local);
-    if let Some(option) =
-        unfit_option(local).filter(|_| Validators::include(&chain, &me) && !chain.has_ended(&agreed.settings))
-    {
+    let is_validator = Validators::include(&chain, &me) && !chain.has_ended(&agreed.settings);
+    if let Some(option) = unfit_option(local).filter(|_| is_validator) {
         peer.dir.write_own_settings(&OwnSettings {
             no_training: None,
             hours: None,
@@ -40,6 +40,9 @@ pub fn check_options(peer: &OpenPeer, invocation: &Invocation) -> Result<()> {
         return Err(usage(
             "--no-training: this peer's key has more than a third of the votes, so the run needs its work and its audits. Add --new-key, or start the server in another --dir",
         ));
+    }
+    if is_validator {
+        duty::warn_if_slow(&chain.settings(&agreed.settings), &peer.dir, local.device.as_deref());
     }
     let members = chain.active().count() + usize::from(!chain.is_active(&me));
     capacity::warn_of_disk(&chain.settings(&agreed.settings), members, &peer.dir, local.max_disk);
