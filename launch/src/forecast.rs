@@ -27,6 +27,7 @@ mod tests;
 pub mod text;
 mod text_traffic;
 pub mod trial;
+pub mod validators;
 mod ways;
 
 use anyhow::Result;
@@ -44,6 +45,7 @@ pub use self::expected::{Expected, Machine};
 pub use self::line::Line;
 pub use self::steps::Limit;
 use self::steps::Steps;
+use self::validators::{Growth, Traffic, ValidatorForecast, opened_bytes};
 use crate::model_source::Originals;
 use crate::peer::resources::capacity::{disk_with, kept_of_round, writes_with};
 use crate::peer::settings::Settings;
@@ -136,6 +138,8 @@ pub struct Forecast {
     /// The bytes written to the disk in a day: by default, and with `--spare-disk`.
     pub daily_writes: u64,
     pub spared_daily_writes: u64,
+    /// `None` in a run without validators.
+    pub validators: Option<ValidatorForecast>,
 }
 
 /// The settings of a round that follow the number of members.
@@ -205,18 +209,29 @@ impl Forecast {
         let compute_secs = compute_secs(&codec, members, contribution_bytes, sums) / f64::from(machine.cores);
         let prompt_secs = cards.longest_secs() + exchange_secs + compute_secs;
 
-        let audits = f64::from(config.verification.audit_permille) / 1000.0 * f64::from(members > 1);
+        // In a run with validators, the other members audit nothing.
+        let validators = Expected::of(plan)?.validators;
+        let audits =
+            f64::from(config.verification.audit_permille) / 1000.0 * f64::from(members > 1 && validators.is_none());
         let absent = audits * members as f64 * cards.rounds_missed_by_audit(prompt_secs);
         let until_deadline = config.timing.collect_secs - cards.longest_secs() - exchange.delivery_secs(machine);
         let overtime = -(-absent).exp_m1() * until_deadline.max(0.0);
         let round_secs = prompt_secs + overtime;
         let entry_test_secs = plan.is_open.then(|| (config.timing.collect_secs - round_secs).max(0.0));
-        let audit_secs = audit_secs(&config, members, machine, train_secs, exchange_secs);
+        let to_come = plan.tokens_to_come().filter(|tokens| *tokens > 0);
+        let all_steps = to_come.map(|tokens| tokens.div_ceil(plan.training.tokens_per_step()));
+        let opened = validators.map_or(Ok(0.0), |validators| opened_bytes(plan, members, validators))?;
+        let waits = (exchange_secs + compute_secs, machine.line.upload_secs(opened));
+        let growth = validators.map(|validators| Growth::of(&config, (members, validators), &cards, waits, all_steps));
+        let audit_secs = match &growth {
+            Some(growth) => growth.audit_secs,
+            None => audit_secs(&config, members, machine, train_secs, exchange_secs),
+        };
+        let opening_bytes = audit_bytes(plan, &codec)?;
         // With slices, an auditor also fetches the contribution, and voters audit a sample of the sums.
-        let audited = audit_bytes(plan, &codec)? + sums.map_or(0.0, |_| 2.0 * contribution_bytes as f64);
+        let audited = opening_bytes + sums.map_or(0.0, |_| 2.0 * contribution_bytes as f64);
         let bytes = exchange.pieces + exchange.bytes + exchange.bytes_per_sec * round_secs + audits * audited;
         let round_tokens = (cards.mean() * members as f64).round() as u64 * plan.training.tokens_per_step();
-        let to_come = plan.tokens_to_come().filter(|tokens| *tokens > 0);
         let rounds = to_come.map(|tokens| tokens.div_ceil(round_tokens));
         let (start_secs, end_secs) = (
             ends::start_secs(plan, members, machine) + ends::entry_secs(&config, members),
@@ -229,9 +244,14 @@ impl Forecast {
         // In rounds without spare time, replays take the place of steps, so the run needs more rounds instead of longer ones.
         let is_full = !machine.card.is_cpu() && config.timing.train_secs < cards.longest_secs() + audit_secs;
         let added = |rounds: u64| u64::from(is_full) * (replays(rounds) / round_secs) as u64;
+        let length = match &growth {
+            Some(growth) => growth
+                .length
+                .map(|length| (length.rounds, start_secs + length.secs + end_secs)),
+            None => rounds.map(|rounds| (rounds + added(rounds), whole(rounds))),
+        };
         let applied = sums.map_or(contribution_bytes.saturating_mul(members as u64), |(_, bytes)| bytes);
         let (join_bytes, join_secs) = ends::late_join(plan, members, machine.line, rounds, applied);
-        let all_steps = to_come.map(|tokens| tokens.div_ceil(plan.training.tokens_per_step()));
         let own_ends = ends::start_secs(plan, 1, machine) + ends::end_secs(1, machine);
         let days_alone = |steps: u64, factor: f64| (own_ends + steps as f64 * step_secs / factor) / 86_400.0;
         let shape = to_come.map(|tokens| RunShape {
@@ -252,6 +272,17 @@ impl Forecast {
         let all_bytes = kept_of_round(members as u64, contribution_bytes, sums.map(|(_, bytes)| bytes));
         let daily = |bytes: u64| (bytes as f64 * 86_400.0 / round_secs) as u64;
         let [daily_writes, spared_daily_writes] = writes_with(&config, all_bytes, round_secs)?.map(daily);
+        let traffic = Traffic {
+            members,
+            contribution_bytes,
+            opening_bytes: opening_bytes as u64,
+            sum_bytes: sums.map(|(_, bytes)| bytes),
+            delivery_secs: exchange.delivery_secs(machine),
+            round_secs: round_secs + audit_secs,
+        };
+        let vesting_round_secs = growth.as_ref().map_or(round_secs, |_| traffic.round_secs);
+        let with_originals = Originals::draft_of(plan)?;
+        let validators = growth.map(|growth| ValidatorForecast::of(&with_originals, machine, &growth, &traffic));
         let mut forecast = Self {
             members,
             steps,
@@ -262,7 +293,7 @@ impl Forecast {
             contribution_bytes,
             slices: sums.map(|(slices, _)| slices),
             down_bytes: bytes as u64,
-            up_bytes: bytes as u64,
+            up_bytes: (bytes + opened) as u64,
             text_bytes: text_traffic::round_bytes(plan, round_tokens / members as u64, members, audits)?,
             train_secs,
             muon_secs: steps as f64 * machine.pace.muon_secs,
@@ -274,10 +305,10 @@ impl Forecast {
             training_share: train_secs / round_secs,
             meets_deadline: members == 1 || round_secs <= longest_round_secs(&config.timing, all_bytes),
             round_tokens,
-            rounds: rounds.map(|rounds| rounds + added(rounds)),
+            rounds: length.map(|(rounds, _)| rounds),
             start_secs,
             end_secs,
-            days: rounds.map(|rounds| whole(rounds) / 86_400.0),
+            days: length.map(|(_, secs)| secs / 86_400.0),
             days_alone: all_steps.map(|steps| days_alone(steps, 1.0)),
             token_factor,
             days_alone_to_loss,
@@ -288,14 +319,20 @@ impl Forecast {
             entry_test_secs,
             join_bytes,
             join_secs,
-            vesting_secs: config.rewards.vesting_rounds as f64 * round_secs,
-            disk_bytes: disk_with(&Originals::draft_of(plan)?, 0, all_bytes)?,
+            vesting_secs: config.rewards.vesting_rounds as f64 * vesting_round_secs,
+            disk_bytes: disk_with(&with_originals, 0, all_bytes)?,
             daily_writes,
             spared_daily_writes,
+            validators: validators.transpose()?,
         };
         forecast.best_alone = Alone::with(machine.card, plan, machine, &forecast);
         forecast.rtx4090_alone = Alone::with_rtx4090(plan, machine, &forecast);
         Ok(forecast)
+    }
+
+    /// Says what the run's validators need, and what their audits cost, if it has any.
+    pub fn validators_in_words(&self, machine: &Machine) -> Vec<String> {
+        Vec::from_iter(self.validators.iter().flat_map(|one| one.lines(self.members, machine)))
     }
 
     /// Says how the run compares with one RTX 4090, if the members have slower GPUs.

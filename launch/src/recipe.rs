@@ -8,6 +8,7 @@ mod size;
 mod speed;
 mod subject;
 mod text;
+mod validators;
 mod wish;
 
 use anyhow::Result;
@@ -208,6 +209,7 @@ impl Recipe {
         recipe.choose_waits();
         recipe.choose_rest();
         recipe.choose_audit_time(&machine);
+        recipe.choose_for_validators();
         Ok(recipe)
     }
 

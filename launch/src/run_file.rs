@@ -64,6 +64,7 @@ pub(crate) use self::chooser::{AMPLE_VESTING, LONG_VERDICT_ROUNDS, REPLAY_ROUNDS
 pub(crate) use self::fine_tuning::{FineTuning, two_digits};
 pub use self::former::{accept_former_settings, drop_quantizer};
 pub(crate) use self::inherited::Inherited;
+pub(crate) use self::kind::vesting_with_validators;
 pub(crate) use self::memory::memory_for_audits;
 pub use self::memory::memory_of;
 pub(crate) use self::memory::within_main_memory;

@@ -17,3 +17,4 @@ mod plan;
 mod proofs;
 mod python;
 mod released_auditor;
+mod validators;

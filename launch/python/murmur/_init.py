@@ -16,7 +16,7 @@ from .reports import Dataset, PlanReport
 def init(model: AnyPath | None, text: AnyPath | Dataset | Sequence[AnyPath], out: AnyPath | None = None, **options: Unpack[Init]) -> str:
     """Returns the text of a run file that suits a model and a text, and writes it to `out` if given: `murmur init`.
 
-    Options are those of the command, with underscores: `lora=True`, `tokens="350B"`, `members=8`, `card="rtx4090"`.
+    Options are those of the command, with underscores: `lora=True`, `tokens="350B"`, `members=8`, `validators=4`, `card="rtx4090"`.
     With `days`, the model may be None, and the command chooses a preset.
     The command's warnings become Python's. Raises `Failed` if the run could not work."""
     words = _words({"model": model, "text": text, **options}, "init")

@@ -108,11 +108,13 @@ class Init(_Hardware, total=False):
     tokenizer: AnyPath | None
     tokens: SupportsFloat | str | None
     trust_remote_code: bool | None
+    validators: Integer | None
 
 
 class Plan(_Hardware, total=False):
     members: Iterable[Integer] | Integer | str | None
     set: Settings | None
+    validators: Integer | None
 
 
 class _Inference(_Compute, total=False):

@@ -47,6 +47,7 @@ class AwaitedMember(TypedDict):
     id: str
     share: float
     is_absent: bool
+    is_nominee: NotRequired[bool]
     lapses_at: int | None
 
 
@@ -275,6 +276,7 @@ class Forecast(TypedDict):
     disk_bytes: int
     daily_writes: int
     spared_daily_writes: int
+    validators: dict[str, Any] | None
 
 
 class PlanReport(TypedDict):

@@ -16,13 +16,15 @@ use crate::forecast::advice::Adviser;
 use crate::forecast::needs::{MainMemory, relay_advice};
 use crate::forecast::scaling::Scaling;
 use crate::forecast::text::cost_in_words;
-use crate::forecast::{Expected, Forecast, length_in_words};
+use crate::forecast::{Expected, Forecast, length_in_words, validators};
 use crate::model_source::must_read_alike;
 use crate::peer::resources::capacity;
 use crate::recipe::presets::BetterModel;
 use crate::recipe::{Length, Recipe, SMALLEST_PRESET, TextFacts, Wish};
 use crate::run_file::RunPlan;
 use crate::vocabulary::Vocabulary;
+
+const ADVICE_FOR_OPEN_RUNS: &str = "If the run pays strangers, or its members come for a few hours a day, add --validators 4. Four named members then keep the records and audit, and all others only train.";
 
 #[derive(Debug, Args)]
 pub struct InitArgs {
@@ -38,6 +40,9 @@ pub struct InitArgs {
     /// Describe an open run, whose ticket may be posted in public.
     #[arg(long)]
     open: bool,
+    /// Describe an open run in which this many of the members keep the records and audit, and all others only train. Four survive one fault, and seven survive two.
+    #[arg(long, value_name = "N", value_parser = validators::number, allow_negative_numbers = true)]
+    validators: Option<usize>,
     /// Length of the run, such as 350B [default: 20 for each parameter of a new model, or two epochs for a trained one].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1000..=1 << 50))]
     tokens: Option<u64>,
@@ -69,8 +74,18 @@ impl InitArgs {
             (_, Some(days)) => return Err(usage(format!("--days {days}: expected 0.001 to 700"))),
             (None, None) => Length::Usual,
         };
+        let fewest = self.validators.unwrap_or(1);
+        let members = self
+            .members
+            .map_or(Expected::USUAL.members.max(fewest), |members| members as usize);
+        if members < fewest {
+            return Err(usage(format!(
+                "--validators {fewest}: validators are members, and --members expects only {members}. Count them in --members"
+            )));
+        }
         let expected = Expected {
-            members: self.members.map_or(Expected::USUAL.members, |members| members as usize),
+            members,
+            validators: self.validators,
             ..self.machine.over(Expected::USUAL)
         };
         if self.model.is_none() {
@@ -85,7 +100,7 @@ impl InitArgs {
             lora: self.lora,
             trusts_code: self.trust_remote_code,
             has_gpu: expected.cards.is_none() && crate::device::device(None)?.is_cuda(),
-            is_open: self.open,
+            is_open: self.open || self.validators.is_some(),
             length,
             names_members: self.members.is_some(),
             expected,
@@ -155,6 +170,17 @@ pub fn run(args: &InitArgs) -> Result<()> {
     let memory = (!machine.card.is_cpu()).then(|| MainMemory::of(&plan).in_words());
     for need in memory.into_iter().chain(relay_advice(&plan, &forecast)) {
         stderr.line(&need);
+    }
+    for line in forecast.validators_in_words(&machine) {
+        stderr.line(&line);
+    }
+    match args.validators {
+        Some(count @ 2..) => stderr.line(&format!(
+            "The founder is the only validator at first, and must be trusted entirely. Give the others a pass with `murmur invite --seats {}`, and once they have joined, name all {count} with `murmur propose --set validators=ID,ID,…`.",
+            count - 1
+        )),
+        None if args.open => stderr.line(ADVICE_FOR_OPEN_RUNS),
+        _ => {}
     }
     warnings
         .iter()

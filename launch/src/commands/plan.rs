@@ -17,6 +17,7 @@ use crate::forecast::expected::{daily_bytes, ping, speed, within};
 use crate::forecast::needs::{MainMemory, relay_advice};
 use crate::forecast::scaling::Scaling;
 use crate::forecast::text::{MOST_EPOCHS, estimated_tokens, guessed_cost, is_remote};
+use crate::forecast::validators::{self, ValidatorForecast, percent};
 use crate::forecast::{Alone, Expected, Forecast, Limit, Line, Machine, length_in_words, time};
 use crate::recipe::presets::BetterModel;
 use crate::run_file::{Choices, PlannedSets, RunPlan, Text, Variants, must_describe_a_run};
@@ -31,6 +32,9 @@ pub struct PlanArgs {
     /// Number of members. Several, such as 4,16,64, give a table, and advice for the largest [default: 4,16,64].
     #[arg(long, value_name = "N", value_parser = members)]
     members: Vec<Counts>,
+    /// Number of validators among the members, in a run that has some [default: 1].
+    #[arg(long, value_name = "N", value_parser = validators::number, allow_negative_numbers = true)]
+    validators: Option<usize>,
     #[command(flatten)]
     machine: MachineArgs,
     /// One JSON object on stdout.
@@ -69,6 +73,7 @@ impl MachineArgs {
         let is_same_card = self.card.is_none() || first(&self.card) == first(&file.cards);
         Expected {
             members: file.members,
+            validators: file.validators,
             cards: self.card.clone().or(file.cards),
             line: self.line.unwrap_or(file.line),
             ping_ms: self.ping.unwrap_or(file.ping_ms),
@@ -135,7 +140,9 @@ pub fn run(args: &PlanArgs) -> Result<()> {
 
 fn report(args: &PlanArgs) -> Result<Report> {
     must_describe_a_run(&args.run, &args.sets)?;
-    let (variants, plan) = Variants::load(&args.run, &args.sets)?;
+    let mut sets = args.sets.clone();
+    sets.extend(args.validators.map(|count| format!("plan.validators={count}")));
+    let (variants, plan) = Variants::load(&args.run, &sets)?;
     let mut expected = args.machine.over(Expected::of(&plan)?);
     let machine = expected.machine(&plan);
     let mut counts: Vec<usize> = args.members.iter().flat_map(|counts| counts.0.clone()).collect();
@@ -249,6 +256,11 @@ impl Report {
         lines.push("\nThe run file leaves these settings to Murmur:".to_owned());
         lines.push(self.settings.to_string().replace("\n\n", "\n"));
         lines.extend(table(&self.forecasts));
+        let of_validators = self
+            .forecasts
+            .last()
+            .map(|last| last.validators_in_words(&self.machine));
+        lines.extend(of_validators.iter().flatten().map(|line| format!("\n{line}")));
         let against_rtx4090 = self.forecasts.last().and_then(Forecast::against_rtx4090);
         lines.extend(against_rtx4090.map(|line| format!("\n{line}")));
         lines.extend(self.scaling.lines().iter().map(|line| format!("\n{line}")));
@@ -266,7 +278,7 @@ impl Report {
 }
 
 /// Returns the figures of a forecast with their names. The flag marks those that show the effect of advice.
-fn rows(of: &Forecast) -> [(&'static str, String, bool); 42] {
+fn rows(of: &Forecast) -> Vec<(&'static str, String, bool)> {
     let limit = match of.steps_limited_by {
         Limit::TrainSecs => "train_secs",
         Limit::MaxInnerSteps => "max_inner_steps",
@@ -285,7 +297,7 @@ fn rows(of: &Forecast) -> [(&'static str, String, bool); 42] {
         true => "the run".to_owned(),
         false => time(of.vesting_secs),
     };
-    [
+    let mut rows = vec![
         ("members", thousands(of.members as u64), false),
         ("steps in a round", thousands(of.steps), false),
         ("  limited by", limit.to_owned(), false),
@@ -364,6 +376,26 @@ fn rows(of: &Forecast) -> [(&'static str, String, bool); 42] {
         ("disk, without the text", Bytes(of.disk_bytes).to_string(), true),
         ("written to disk a day", Bytes(of.daily_writes).to_string(), true),
         ("  with --spare-disk", Bytes(of.spared_daily_writes).to_string(), true),
+    ];
+    rows.extend(of.validators.iter().flat_map(validator_rows));
+    rows
+}
+
+fn validator_rows(of: &ValidatorForecast) -> [(&'static str, String, bool); 10] {
+    let share = |share: Option<f64>| share.map_or("-".to_owned(), percent);
+    let line = format!("{}/{}", of.line.down_mbit, of.line.up_mbit);
+    let full_steps = of.full_steps_round.map_or("never".to_owned(), thousands);
+    [
+        ("validators", thousands(of.count as u64), false),
+        ("  replayed steps", thousands(of.audit_steps), false),
+        ("  download in a round", Bytes(of.down_bytes).to_string(), false),
+        ("  upload in a round", Bytes(of.up_bytes).to_string(), false),
+        ("  line in Mbit/s", line, false),
+        ("  disk, at most", Bytes(of.disk_bytes).to_string(), false),
+        ("all steps from round", full_steps, false),
+        ("  steps in the end", percent(of.last_step_share), false),
+        ("  further rounds", share(of.extra_rounds), false),
+        ("  further time", share(of.extra_time), false),
     ]
 }
 

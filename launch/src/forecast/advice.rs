@@ -90,7 +90,8 @@ impl<'a> Adviser<'a> {
             ));
         }
         if let Some(rounds) = base.rounds.filter(|rounds| {
-            *rounds < OPEN_ROUNDS && base.members > FEW_STRANGERS && self.config.to_typed().steering.open
+            let awaits_audits = self.config.to_typed().steering.open && base.validators.is_none();
+            *rounds < OPEN_ROUNDS && base.members > FEW_STRANGERS && awaits_audits
         }) {
             all.push(format!(
                 "This open run has only {}. Strangers first take an entry test, and are paid only after audits, so in a crowd many would get nothing. Plan {OPEN_ROUNDS} rounds or more, or give people passes with `murmur invite`.",
@@ -100,8 +101,13 @@ impl<'a> Adviser<'a> {
         let timing = &self.config.timing;
         let quotas = (timing.train_secs / base.train_secs).floor();
         if quotas >= SPARE_QUOTAS && self.config.to_typed().steering.open {
+            let votes = if base.validators.is_some() {
+                ""
+            } else {
+                " and the votes"
+            };
             all.push(format!(
-                "In this open run, a member's steps take {:.1} s of the {:.0} s that it may train. So one such computer could collect the pay and the votes of {quotas:.0} members with as many keys, and each stranger that comes later holds the run up for a test of {:.0} s. Lower timing.train_secs.",
+                "In this open run, a member's steps take {:.1} s of the {:.0} s that it may train. So one such computer could collect the pay{votes} of {quotas:.0} members with as many keys, and each stranger that comes later holds the run up for a test of {:.0} s. Lower timing.train_secs.",
                 base.train_secs, timing.train_secs, timing.collect_secs
             ));
         }
@@ -145,6 +151,7 @@ impl<'a> Adviser<'a> {
         if self.plan.training.compression.k_last.is_some() {
             all.push("k changes during this run. The figures take the k of its first round.".to_owned());
         }
+        all.extend(base.validators.iter().flat_map(|one| one.warnings(base, &self.config)));
         all.extend(CardMemory::of(self.plan).warning(&self.machine.kinds()));
         all
     }

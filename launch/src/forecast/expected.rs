@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use super::card::{Card, Cards, Pace};
 use super::line::Line;
+use super::validators;
 use crate::run_file::{Choices, RunPlan, two_digits};
 
 /// Members are assumed to have a GPU for models with at least this many parameters.
@@ -19,6 +20,8 @@ const AGREEMENT: (f64, f64) = (0.16, 4.5);
 #[derive(Clone, Debug)]
 pub struct Expected {
     pub members: usize,
+    /// The number of validators among them; `None` in a run without validators.
+    pub validators: Option<usize>,
     pub cards: Option<Cards>,
     pub line: Line,
     /// The round trip between two members.
@@ -88,6 +91,7 @@ impl Machine {
 impl Expected {
     pub const USUAL: Self = Self {
         members: 4,
+        validators: None,
         cards: None,
         line: Line::HOME,
         ping_ms: 40.0,
@@ -107,6 +111,17 @@ impl Expected {
             let wrong = |why| usage(format!("plan.{key} = {value}: {why}"));
             expected.set(key, &text).map_err(wrong)?;
         }
+        if plan.has_validators() {
+            // The founder stays the only one, unless it names others.
+            let validators = *expected.validators.get_or_insert(1);
+            if !plan.expected.contains_key("members") {
+                expected.members = expected.members.max(validators);
+            }
+        } else if let Some(count) = expected.validators {
+            return Err(usage(format!(
+                "the plan has {count} as its number of validators, but the run has none. Write its file with `murmur init --validators {count}`, or add validators = [\"self\"] at its top"
+            )));
+        }
         Ok(expected)
     }
 
@@ -114,6 +129,7 @@ impl Expected {
     fn set(&mut self, key: &str, text: &str) -> Result<(), String> {
         match key {
             "members" => self.members = within(text, 1, MAX_MEMBERS)?,
+            "validators" => self.validators = Some(validators::number(text)?),
             "card" => self.cards = Some(text.parse()?),
             "line" => self.line = text.parse()?,
             "ping_ms" => self.ping_ms = ping(text)?,
@@ -122,7 +138,7 @@ impl Expected {
             "max_traffic" => self.max_daily_traffic = daily_bytes(text.parse()?),
             _ => {
                 return Err(
-                    "the table has only members, card, line, ping_ms, tokens_per_sec, cores and max_traffic".to_owned(),
+                    "the table has only members, validators, card, line, ping_ms, tokens_per_sec, cores and max_traffic".to_owned(),
                 );
             }
         }
@@ -132,6 +148,11 @@ impl Expected {
     /// Adds the members' computer and line to the table `[plan]` of a run file.
     pub fn write(&self, file: &mut Choices) {
         let line = format!("{}/{}", self.line.down_mbit, self.line.up_mbit);
+        file.add(
+            "plan.validators",
+            &self.validators,
+            "So many of the members should become validators, with the fastest card.",
+        );
         file.add(
             "plan.card",
             &self.cards.as_ref().map(Cards::spelled),

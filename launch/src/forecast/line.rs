@@ -23,6 +23,10 @@ impl Line {
         (self.slower_mbit() as u64).max(1)
     }
 
+    pub fn upload_secs(self, bytes: f64) -> f64 {
+        bytes / (self.up_mbit * 125_000.0)
+    }
+
     pub fn slower_mbit(self) -> f64 {
         self.down_mbit.min(self.up_mbit)
     }

@@ -61,6 +61,10 @@ impl Steps {
         Self(cards.collect())
     }
 
+    pub(super) fn all(&self) -> &[CardSteps] {
+        &self.0
+    }
+
     pub fn fastest(&self) -> &CardSteps {
         &self.0[0]
     }

@@ -144,8 +144,10 @@ impl Recipe {
         });
         let mut members = [2_usize, 4, 8, 16, 32, 64, 128, 256];
         members.sort_by_key(|members| members.abs_diff(wish.expected.members));
-        let members =
-            members.map(|members| with(format!("--members {members}"), &|wish| wish.expected.members = members));
+        let members = members
+            .into_iter()
+            .filter(|members| Some(*members) >= wish.expected.validators)
+            .map(|members| with(format!("--members {members}"), &|wish| wish.expected.members = members));
         let cards = [
             Some(Card::USUAL),
             Card::smallest_for(CardMemory::of(&self.plan).whole_bytes),
@@ -177,7 +179,7 @@ impl Recipe {
             Vec::from_iter(traffic),
             tokens.collect(),
             lines.into(),
-            members.into(),
+            members.collect(),
             cards.collect(),
             models,
             Vec::from_iter(lora),

@@ -98,7 +98,7 @@ impl Contest {
     /// Plans the run of a preset, or says what prevents it.
     fn candidate(&self, preset: &Preset) -> Result<Candidate, String> {
         let said = |error: anyhow::Error| error.to_string();
-        let subject = Subject::unread(&preset.model(self.vocab_size), self.wish.is_open, &self.text).map_err(said)?;
+        let subject = Subject::unread(&preset.model(self.vocab_size), &self.wish, &self.text).map_err(said)?;
         let usual_tokens = TOKENS_PER_PARAMETER * subject.plan.param_count() as u64;
         let mut usual = Recipe::with_tokens(&self.wish, &subject, usual_tokens).map_err(said)?;
         let work = usual.plan.workload();
@@ -260,6 +260,8 @@ impl BetterModel {
                 format!(" --members {members} --card '{card}'"),
             ),
         };
+        let validators = expected.validators.map(|count| format!(" --validators {count}"));
+        let crowd = crowd + &validators.unwrap_or_default();
         let text = if contest.text.tokens.is_none() {
             " That needs enough text."
         } else {

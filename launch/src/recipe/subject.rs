@@ -64,8 +64,7 @@ impl Subject {
         };
         let mut file = Choices::default();
         file.add("name", &name_of(wish), "After the model and the text; members see it.");
-        let why = "The ticket may be posted: strangers are tested and audited before they vote.";
-        file.add("open", &wish.is_open.then_some(true), why);
+        choose_kind(wish, &mut file);
         file.add("text", &named, AS_ASKED);
         file.add("column", &wish.column, AS_ASKED);
         let is_preset = choose_model(wish, manifest_in(&sources).as_ref(), &mut file)?;
@@ -123,9 +122,9 @@ impl Subject {
     }
 
     /// Returns a subject that is good only for forecasts: a new model, and the size of a text. Reads neither text nor tokenizer.
-    pub fn unread(model: &ModelConfig, is_open: bool, text: &TextFacts) -> Result<Self> {
+    pub fn unread(model: &ModelConfig, wish: &Wish, text: &TextFacts) -> Result<Self> {
         let mut file = Choices::default();
-        file.add("open", &is_open, AS_ASKED);
+        choose_kind(wish, &mut file);
         for (key, value) in shape(model, model.vocab_size)? {
             file.add(&format!("model.{key}"), &value, AS_ASKED);
         }
@@ -269,6 +268,19 @@ fn name_of(wish: &Wish) -> String {
         all => all.first().map(|first| short(first, true)).unwrap_or_default(),
     };
     format!("{} on {text}", short(&wish.model, false))
+}
+
+/// Adds the settings that say who may join, and who decides.
+fn choose_kind(wish: &Wish, file: &mut Choices) {
+    if wish.expected.validators.is_some() {
+        let why = "The founder is the first validator, and names the others once they have joined.";
+        file.add("validators", &["self"], why);
+        let why = "The ticket may be posted: strangers are tested and audited, and get no vote.";
+        file.add("open", &wish.is_open, why);
+    } else {
+        let why = "The ticket may be posted: strangers are tested and audited before they vote.";
+        file.add("open", &wish.is_open.then_some(true), why);
+    }
 }
 
 /// Adds the model and the tokenizer to a run file. Returns whether the model is a preset.

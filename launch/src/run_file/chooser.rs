@@ -16,6 +16,7 @@ use trainer::scale::SLICES;
 use super::bounds::audit_bounds;
 use super::choices::choose;
 use super::scale::slices_for;
+use super::validators::VALIDATORS;
 use super::{LARGE_MODEL, RunPlan, codec_of};
 use crate::trainer_config::{has_fresh_muon, must_be_auditable, must_have_base, must_take_first_momentum};
 
@@ -270,10 +271,10 @@ impl RunPlan {
         // A small model is sampled only with later verdicts. It does without them if they would let cheating pay.
         let mut later = self.shared.verification.clone();
         later.verdict_rounds = SAMPLED_VERDICT_ROUNDS;
-        let could_sample = self.leaves_with(later.verdict_rounds)?.is_some()
-            && Economics::of(&later, &self.shared.rewards, self.assumed)
-                .objection()
-                .is_none();
+        // The audits of validators follow other economics, and they fetch every opening, so a sample matters more.
+        let has_validators = self.choices.names(VALIDATORS);
+        let objection = Economics::of(&later, &self.shared.rewards, self.assumed).objection();
+        let could_sample = self.leaves_with(later.verdict_rounds)?.is_some() && (has_validators || objection.is_none());
         let model = self.architecture();
         let (steps, vesting) = (self.shared.membership.max_quota, self.shared.rewards.vesting_rounds);
         let (max_distance, trace_bound) =
@@ -282,7 +283,9 @@ impl RunPlan {
             verification.max_distance = max_distance, "Honest updates differ less than this in the run's precision.";
             verification.trace_bound = trace_bound, "Honest traces differ less than this in rounds of this length.";
         }
-        if trace_bound > NOISY_BOUND && steps > 15 && vesting >= AMPLE_VESTING {
+        // The two days for which points wait with validators may be few rounds.
+        let has_room = vesting >= AMPLE_VESTING || (has_validators && vesting >= 4 * LONG_VERDICT_ROUNDS);
+        if trace_bound > NOISY_BOUND && steps > 15 && has_room {
             choose! { self: verification.verdict_rounds = LONG_VERDICT_ROUNDS, "An audit of a noisy round may take several replays."; }
         } else if (samples || could_sample) && vesting >= SAMPLED_VERDICT_ROUNDS {
             choose! { self: verification.verdict_rounds = SAMPLED_VERDICT_ROUNDS, "Audits of a sample take longer."; }

@@ -19,7 +19,17 @@ const WITH_VALIDATORS: &str = "This is a run with validators: you trust that few
 
 const AUDITS_OF_VALIDATORS: &str = "False work does not pay: the validators audit a member more often the fewer points it has to lose, and its steps grow with those points.";
 
+/// Returns the `rewards.vesting_rounds` of a run with validators whose rounds take so many seconds.
+pub(crate) fn vesting_with_validators(round_secs: f64, verdict_rounds: u64) -> u64 {
+    let rounds = (VESTING_SECS / round_secs).ceil() as u64;
+    rounds.max(4 * verdict_rounds).min(1 << 20)
+}
+
 impl RunPlan {
+    pub(crate) fn has_validators(&self) -> bool {
+        self.validated.is_some()
+    }
+
     /// Returns the `absence_secs` that the run stores. Without one, it has the setting's default.
     pub(super) fn absence_secs(&self) -> Option<u32> {
         self.stewards.absence_secs.or(self.defaults_to_friends().then_some(0))
@@ -56,8 +66,7 @@ impl RunPlan {
     pub(super) fn suit_validators(&mut self) -> Result<()> {
         self.assume_one_owner();
         self.is_private = !self.is_open;
-        let rounds = (VESTING_SECS / self.shared.timing.collect_secs).ceil() as u64;
-        let rounds = rounds.max(4 * self.shared.verification.verdict_rounds).min(1 << 20);
+        let rounds = vesting_with_validators(self.shared.timing.collect_secs, self.shared.verification.verdict_rounds);
         choose! { self:
             membership.on_quorum_loss = QuorumLoss::Halt, "A run with validators waits for them, and never forks.";
             rewards.vesting_rounds = rounds, "Two days, so that a member still has points to lose after its night.";
