@@ -9,7 +9,7 @@ use chrono::{DateTime, Local};
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::amendments::Amendment;
 use coordinatorless::config::RunConfig;
-use coordinatorless::internal::Logbook;
+use coordinatorless::internal::{Logbook, Validators};
 use coordinatorless::names::Names;
 use coordinatorless::store::Store;
 use coordinatorless::types::{PeerId, Round, SECOND};
@@ -28,6 +28,9 @@ pub struct AwaitedMember {
     /// The member's part of the weight that decides, from 0 to 1.
     share: f64,
     pub is_absent: bool,
+    /// Whether the amendment makes the member a validator, and so needs its yes whatever the others vote.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_nominee: bool,
     /// The earliest Unix time at which this peer goes on without the member; `None` if the member is no absent elector, or if this peer
     /// has not worked since the member went.
     lapses_at: Option<u64>,
@@ -84,6 +87,7 @@ impl<'a> Absences<'a> {
             id,
             share: electors.weight_of(&id) as f64 / electors.total() as f64,
             is_absent: !self.chain.is_active(&id),
+            is_nominee: false,
             lapses_at: self.member_lapses_at(&id),
         };
         heaviest_first(self.chain.awaited_electors(self.config).into_iter().map(describe))
@@ -115,12 +119,14 @@ impl<'a> Absences<'a> {
                 shares.extend(awaited.map(|(id, weight)| (*id, *weight as f64 / total as f64)));
             }
         }
+        let nominees = Validators::of(self.chain).map_or_else(Vec::new, |all| all.nominees(amendment));
         heaviest_first(shares.into_iter().map(|(id, share)| {
             let is_absent = !alive.contains(&id);
             AwaitedMember {
                 id,
                 share,
                 is_absent,
+                is_nominee: nominees.contains(&id),
                 lapses_at: self.member_lapses_at(&id).filter(|_| is_absent),
             }
         }))
@@ -155,7 +161,10 @@ fn in_words(awaited: &[AwaitedMember], dir: &Path) -> String {
             None => String::new(),
         };
         let who = label(member.id, names.get(&member.id));
-        format!("{who}, with {:.0}% of the weight{absence}", 100.0 * member.share)
+        match member.is_nominee {
+            true => format!("{who}, a new validator{absence}"),
+            false => format!("{who}, with {:.0}% of the weight{absence}", 100.0 * member.share),
+        }
     };
     let mut words: Vec<String> = awaited.iter().take(NAMED).map(describe).collect();
     if awaited.len() > NAMED {

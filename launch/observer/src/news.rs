@@ -4,6 +4,7 @@ use coordinatorless::chain::trace_proof::describe_difference;
 
 use super::events::Event;
 use crate::output::{Bytes, Progress, count, thousands};
+use crate::validators::KEEPS_ITS_VOTE;
 
 /// Returns an event as a line of output, or `None` if the event is routine. `last_round` is the last round of the run, if it has one. `progress` is the
 /// output for which the line is meant: it may have colours.
@@ -76,11 +77,15 @@ pub fn news(event: &Event) -> Option<String> {
             points,
             evidence,
             ..
-        } => format!(
-            "{} was banned for cheating {evidence}; it loses {}",
-            member.short(),
-            count(*points, "point")
-        ),
+        } => {
+            let (member, points) = (member.short(), count(*points, "point"));
+            match evidence.strip_suffix(KEEPS_ITS_VOTE) {
+                Some(evidence) => {
+                    format!("{member} was convicted of cheating {evidence}; it loses {points}{KEEPS_ITS_VOTE}")
+                }
+                None => format!("{member} was banned for cheating {evidence}; it loses {points}"),
+            }
+        }
         Event::Unpaid {
             member,
             points,
@@ -175,6 +180,23 @@ mod tests {
             Some("      the log of a stranger: \u{fffd}[2J\u{fffd}round 9")
         );
         assert_eq!(event_line(&Event::Other, None, &Progress::default()), None);
+    }
+
+    #[test]
+    fn a_convicted_validator_is_not_called_banned() {
+        let [member, validator] = ["", KEEPS_ITS_VOTE].map(|end| {
+            let (member, points, round) = (MEMBER, 2, 5);
+            let evidence = format!("in round 5: its work differs{end}");
+            news(&Event::Slashed {
+                member,
+                points,
+                evidence,
+                round,
+            })
+            .unwrap()
+        });
+        assert!(member.ends_with("was banned for cheating in round 5: its work differs; it loses 2 points"));
+        assert!(!validator.contains("banned") && validator.contains("2 points. A validator keeps its vote"));
     }
 
     #[test]

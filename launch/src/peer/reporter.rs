@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coordinatorless::chain::ChainState;
+use coordinatorless::internal::Validators;
 use coordinatorless::names::Names;
 use coordinatorless::net::Net;
 use coordinatorless::node::{Lobby, NodeStatus, Straggler};
@@ -27,6 +28,8 @@ use observer::peer_dir::PeerDir;
 use observer::place::{Intent, Place};
 use observer::sets::SetEval;
 use observer::standing::Standing;
+use observer::stored_state::newest_state;
+use observer::validators::KEEPS_ITS_VOTE;
 use tokio::sync::{mpsc, watch};
 use trainer::eval::HeldOut;
 
@@ -409,6 +412,11 @@ impl Reporter {
                 self.tell(Event::Regrouped { branch, round: round.0, survivors });
             }
             Notice::Switched { from, to, fork } => self.warn(format!("switched from branch {from} to branch {to}, which has more votes; the rounds after {fork} are replaced")),
+            Notice::PermanentSplit { fork, .. } if !self.context.config.to_typed().steering.validators.is_empty() => {
+                self.warn(format!(
+                    "found a second history, which the validators of round {fork} have signed too. So a third or more of them have lied, or their keys were copied. This peer keeps its own records. Tell the present validators, and compare `murmur ledger verify` with them"
+                ));
+            }
             Notice::PermanentSplit { branch, fork } => self.warn(format!(
                 "found branch {branch}, which separated after round {fork}; this peer has been on its own branch for too long to switch"
             )),
@@ -430,7 +438,9 @@ impl Reporter {
             }
             Notice::Slashed { member, points, round, proof } => {
                 let points = u64::try_from(points).unwrap_or(u64::MAX);
-                let evidence = format!("in round {round}: {proof}");
+                let chain = newest_state(&self.store).ok().flatten();
+                let stays = chain.is_some_and(|chain| Validators::include(&chain, &member));
+                let evidence = format!("in round {round}: {proof}{}", if stays { KEEPS_ITS_VOTE } else { "" });
                 self.tell(Event::Slashed { member, points, evidence, round: round.0 });
             }
             Notice::DoubleVote { member, round } => self.tell(Event::DoubleVote { member, round: round.0 }),

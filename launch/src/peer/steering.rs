@@ -19,6 +19,7 @@ use anyhow::Result;
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::amendments::Ballot;
 use coordinatorless::config::RunConfig;
+use coordinatorless::internal::Validators;
 use coordinatorless::node::NodeStatus;
 use coordinatorless::protocol::{Consent, OpenAmendment as Open};
 use coordinatorless::types::{Hash, Micros, PeerId, Round, micros};
@@ -244,8 +245,12 @@ impl Voter {
             agreeing.map(|(_, weight)| weight).sum::<u64>() as f64 / total.max(1) as f64
         };
         // The tally is that of the group in which the amendment is furthest from passing.
-        let groups = chain.deciders().groups(first, amendment).into_iter();
+        let mut groups = chain.deciders().groups(first, amendment);
+        // Each new validator is a group by itself. It is named among the awaited members, and shows in the tally only if it refuses.
+        let nominees = Validators::of(chain).map_or_else(Vec::new, |all| all.nominees(amendment));
+        groups.retain(|group| share(group, false) > 0.0 || !group.iter().any(|(id, _)| nominees.contains(id)));
         let voters = groups
+            .into_iter()
             .min_by(|one, other| share(one, true).total_cmp(&share(other, true)))
             .unwrap_or_default();
         let due = self.outbox.has_wish(open.id).then_some(0).or(followed);

@@ -30,6 +30,11 @@ fn status(home: &Path, name: &str) -> Value {
 fn amend(home: &Path, set: &str, voters: &[&str]) {
     let proposed = must(home, &format!("propose --dir a --yes --json --reason test --set {set}"));
     let id = serde_json::from_str::<Value>(&proposed).unwrap()["id"].clone();
+    if set.starts_with("validators=") {
+        until(home, "the tally names the new validators", 60, || {
+            status_says(home, "a", &["100% yes", "a new validator"])
+        });
+    }
     let has = |name: &str, kind: &str| events(home, name, kind).iter().any(|event| event["id"] == id);
     for name in voters {
         until(home, "the amendment arrives", 60, || has(name, "amendment_opened"));
@@ -79,6 +84,16 @@ fn four_validators_survive_one_crash_wait_after_two_and_pay_the_strangers() {
 
     drop(d);
     wait_for_rounds(home, "x", 3);
+    until(home, "a stranger names the missing one", 60, || {
+        status_says(
+            home,
+            "x",
+            &[
+                &format!("1 of the validators: {}", ids[3]),
+                "The run stops if one more validator fails",
+            ],
+        )
+    });
     drop(c);
     until(home, "a stranger names both", 90, || {
         status_says(home, "x", &["waits for its validators"]) && {

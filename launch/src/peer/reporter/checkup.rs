@@ -66,6 +66,8 @@ pub struct Checkup {
     /// Number of rounds in a row that did not count this peer's work, and the reason in the last one (`reason`).
     missed: u64,
     reason: Option<Reason>,
+    /// The reason for a round without work, if this peer is a validator.
+    idle_validator: Option<&'static str>,
     lag: Lag,
     pace: Pace,
     verdicts: Verdicts,
@@ -94,6 +96,7 @@ impl Checkup {
             has_decided: false,
             missed: 0,
             reason: None,
+            idle_validator: None,
             lag: Lag::default(),
             verdicts: Verdicts::default(),
         }
@@ -122,7 +125,9 @@ impl Checkup {
             Some(missed) => {
                 self.missed += 1;
                 // If training failed, `reason` already has the trainer's message, which says more.
-                if missed != Missed::Failed {
+                if let Some(why) = self.idle_validator.filter(|_| missed == Missed::NoWork) {
+                    self.reason = Some(Reason::Failed(why.to_owned()));
+                } else if missed != Missed::Failed {
                     self.reason = Some(Reason::Missed(missed));
                 }
             }
@@ -147,6 +152,7 @@ impl Checkup {
             self.pace = Pace::new(&self.context.config.timing, now);
         }
         self.pace.observe(signs, now);
+        self.idle_validator = votes::idle_validator(&node.chain, &self.me);
         let facts = self.facts(node);
         let waiting = self.waiting(node);
         let mut all = self.without_training(node, waiting.is_some(), losses);
@@ -206,11 +212,18 @@ impl Checkup {
         let is_stuck = self.is_stuck();
         // A peer that was away cannot know whether the pause still lasts.
         let of_member = || ending::health(node, config, is_stuck || awaits_voters, self.dir.path());
+        let of_validators = || {
+            let text = votes::lacking_validators(node, config, self.dir.path())?;
+            (node.chain.is_idle(config) && (is_stuck || awaits_voters))
+                .then(|| Kind::IdleWithoutQuorum.with(Cause::Alone, text))
+        };
         let found = [
             self.gathering.as_ref().map(|text| Kind::Gathering.harmless(text)),
             self.of_standby(),
             ending::of_removed(node, config, &self.me),
-            ending::of_onlooker(node, config, self.place, is_stuck).or_else(of_member),
+            of_validators()
+                .or_else(|| ending::of_onlooker(node, config, self.place, is_stuck))
+                .or_else(of_member),
         ];
         let mut all: Conditions = found.into_iter().flatten().collect();
         if all.has(Kind::Idle) {
@@ -302,7 +315,7 @@ impl Checkup {
         // Heartbeats may be late on a full line.
         let has_waited = self.unhindered_at.max(self.pace.moved_at()).elapsed() >= ANSWER_TIME;
         let config = &self.context.config;
-        (has_waited && self.place != Place::Server)
+        (has_waited && (self.place != Place::Server || Validators::exist(&node.chain)))
             .then(|| votes::waiting(node, config, &self.me, &awaited, self.dir.path()))
     }
 

@@ -41,6 +41,7 @@ pub enum Kind {
     SilentVoters,
     Serving,
     Healthy,
+    SilentValidators,
     Straggler,
     SlowRound,
     /// The model learns less than it could, for example because it overfits.
@@ -58,7 +59,7 @@ impl Kind {
                 Self::Alone | Self::Idle | Self::IdleWithoutQuorum | Self::Ruined
             ),
             Self::Contested | Self::SilentVoters => headline.kind == Self::Alone,
-            Self::Straggler => headline.cause == Cause::Healthy,
+            Self::Straggler | Self::SilentValidators => headline.cause == Cause::Healthy,
             Self::SlowRound => matches!(headline.cause, Cause::Healthy | Cause::Starting),
             Self::Diverged | Self::PoorLearning | Self::FewVerdicts => true,
             _ => false,

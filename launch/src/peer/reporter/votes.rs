@@ -59,12 +59,10 @@ impl Voters {
 
 /// Says that the peer `me` waits for the `awaited` voters, and what its user can do.
 pub fn waiting(node: &NodeStatus, config: &RunConfig, me: &PeerId, awaited: &[PeerId], dir: &Path) -> String {
-    let who = Voters::of(&node.weights, |id| awaited.contains(id)).in_words(dir);
     if Validators::exist(&node.chain) {
-        return format!(
-            "The run waits for its validators: this peer does not hear {who}. No point is lost. Keep this peer running, and ask them to start theirs (murmur join)."
-        );
+        return waiting_for_validators(awaited, dir);
     }
+    let who = Voters::of(&node.weights, |id| awaited.contains(id)).in_words(dir);
     let text = format!(
         "This peer waits for {who}, and does not train, because its work might not count. They may rest, may have ended the run, or may be out of this computer's reach. Keep this peer running, and ask them to start theirs (murmur join)."
     );
@@ -76,6 +74,50 @@ pub fn waiting(node: &NodeStatus, config: &RunConfig, me: &PeerId, awaited: &[Pe
         ),
         false => text,
     }
+}
+
+fn waiting_for_validators(awaited: &[PeerId], dir: &Path) -> String {
+    format!(
+        "The run waits for its validators: this peer does not hear {}. No point is lost. Keep this peer running, and ask them to start theirs (murmur join).",
+        all_in_words(awaited, dir)
+    )
+}
+
+fn all_in_words(ids: &[PeerId], dir: &Path) -> String {
+    let names = Names::read(dir);
+    Vec::from_iter(ids.iter().map(|id| label(*id, names.get(id)))).join(" and ")
+}
+
+/// Says why the peer `me` may begin no training in a round, if it is a validator.
+pub fn idle_validator(chain: &ChainState, me: &PeerId) -> Option<&'static str> {
+    let all = Validators::of(chain).filter(|_| Validators::include(chain, me))?;
+    Some(match all.is_discredited(me) {
+        true => "the others have found faults of this validator, and a convicted one gets no steps",
+        false => "this validator was catching up or auditing, and trains only in its spare time",
+    })
+}
+
+/// Names the validators without which a run cannot decide, if it has not ended.
+pub fn lacking_validators(node: &NodeStatus, config: &RunConfig, dir: &Path) -> Option<String> {
+    let awaited = Validators::of(&node.chain)?.awaited(|id| node.alive.contains(id));
+    (!awaited.is_empty() && !node.chain.has_ended(config)).then(|| waiting_for_validators(&awaited, dir))
+}
+
+/// Names the validators that this peer does not hear, and says how many more the run can spare.
+fn silent_validators(all: Validators<'_>, node: &NodeStatus, dir: &Path) -> Option<Condition> {
+    let silent = Vec::from_iter(all.ids().filter(|id| !node.alive.contains(id)));
+    let risk = match (all.count() - silent.len()).checked_sub(all.quorum()) {
+        None => "The run cannot decide without them.",
+        Some(0) => "The run stops if one more validator fails.",
+        Some(_) => "The run goes on.",
+    };
+    (!silent.is_empty()).then(|| {
+        Kind::SilentValidators.harmless(format!(
+            "This peer does not hear {} of the validators: {}. {risk}",
+            silent.len(),
+            all_in_words(&silent, dir)
+        ))
+    })
 }
 
 /// Says that this peer cannot fetch the data of the current model, and what its user can do.
@@ -108,8 +150,11 @@ pub fn may_yield(chain: &ChainState) -> bool {
     rivals(chain).is_some()
 }
 
-/// Says why this peer's work may not count, if half of the votes are missing.
+/// Says why this peer's work may not count, if half of the votes are missing. In a run with validators, names the silent ones.
 pub fn doubt(node: &NodeStatus, dir: &Path) -> Option<Condition> {
+    if let Some(all) = Validators::of(&node.chain) {
+        return silent_validators(all, node, dir);
+    }
     if let Some((rivals, contested)) = rivals(&node.chain).zip(node.chain.agreed.contested.as_ref()) {
         return Some(Kind::Contested.harmless(format!(
             "This peer goes on without {}. If they continue the run elsewhere, the work here since round {} may be discarded. Ask them to start their peers while this one runs.",

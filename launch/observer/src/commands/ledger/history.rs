@@ -6,6 +6,7 @@ use coordinatorless::chain::ChainState;
 use coordinatorless::chain::ledger::{Account, Ledger, Pay};
 use coordinatorless::chain::members::MemberStatus;
 use coordinatorless::config::RunConfig;
+use coordinatorless::internal::Validators;
 use coordinatorless::notice::Notice;
 use coordinatorless::types::{Finding, PeerId, Round};
 use serde_json::{Value, json};
@@ -88,6 +89,8 @@ impl fmt::Display for Line {
 /// How a member came by its points, from the first record on.
 pub struct History {
     member: PeerId,
+    /// Whether the member was a validator before the last added record.
+    is_validator: bool,
     pub lines: Vec<Line>,
 }
 
@@ -95,6 +98,7 @@ impl History {
     pub fn new(member: PeerId) -> Self {
         Self {
             member,
+            is_validator: false,
             lines: Vec::new(),
         }
     }
@@ -127,6 +131,7 @@ impl History {
     /// Adds what one record changed for the member.
     pub fn add_record(&mut self, config: &RunConfig, before: &ChainState, after: &ChainState, notices: &[Notice]) {
         let (id, round) = (self.member, after.agreed.round);
+        self.is_validator = Validators::include(before, &id);
         // A member also loses points if nobody could check its work in time. No notice reports this loss, so its reason
         // is derived from the state before the record.
         let is_away = before
@@ -146,7 +151,10 @@ impl History {
         };
         let ledgers = [&before.ledger, &after.ledger];
         self.add_points(before.pay(config), round, ledgers, notices, unchecked);
-        let is_told = notices.iter().filter_map(event).any(|(member, ..)| member == id);
+        let is_told = notices
+            .iter()
+            .filter_map(|one| event(one, self.is_validator))
+            .any(|(member, ..)| member == id);
         if before.is_active(&id) && !after.is_active(&id) && !is_told {
             let cut_off = "was cut off; the others went on without it, on a new branch";
             self.add(round, Cause::Event(cut_off.to_owned()), 0, 0);
@@ -175,7 +183,7 @@ impl History {
         let audited = if audits > 0 { earned - trained } else { 0 };
         let events: Vec<_> = notices
             .iter()
-            .filter_map(event)
+            .filter_map(|one| event(one, self.is_validator))
             .filter(|(member, ..)| *member == id)
             .collect();
         let told: i128 = events.iter().map(|(_, points, _)| *points as i128).sum();
@@ -198,7 +206,7 @@ impl History {
 }
 
 /// Returns the member that a notice is about, the points that it loses, and what happened to it.
-fn event(notice: &Notice) -> Option<(PeerId, u128, String)> {
+fn event(notice: &Notice, is_validator: bool) -> Option<(PeerId, u128, String)> {
     let (member, points, what) = match notice {
         Notice::Joined(member, _) => (member, 0, "became a member".to_owned()),
         Notice::Left(member, _) => (member, 0, "left the run".to_owned()),
@@ -212,11 +220,14 @@ fn event(notice: &Notice) -> Option<(PeerId, u128, String)> {
             points,
             round,
             proof,
-        } => (
-            member,
-            *points,
-            format!("was banned after an audit of round {round}, because {proof}"),
-        ),
+        } => {
+            let fate = if is_validator { "convicted" } else { "banned" };
+            (
+                member,
+                *points,
+                format!("was {fate} after an audit of round {round}, because {proof}"),
+            )
+        }
         Notice::Unpaid {
             member,
             points,
