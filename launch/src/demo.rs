@@ -16,6 +16,7 @@ mod story;
 pub mod summary;
 pub mod swarm;
 mod tuning;
+mod validators;
 
 use std::path::PathBuf;
 
@@ -43,6 +44,9 @@ pub struct DemoArgs {
     /// Show an open run: strangers get in by its entry test and are paid, and cheats do not last. Without --cheat, two of them collude.
     #[arg(long, conflicts_with_all = ["rounds", "kill", "rescue"])]
     open: bool,
+    /// Show a run with this many validators: they catch a cheat among three strangers, and the run waits while too many of them are away.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=10), conflicts_with_all = ["rounds", "kill", "rescue", "open", "peers"])]
+    validators: Option<u8>,
     /// Print the report as one JSON object, and the progress on stderr.
     #[arg(long)]
     json: bool,
@@ -86,6 +90,9 @@ pub fn run(args: &DemoArgs) -> Result<()> {
     }
     if args.open {
         return open::run(&args.swarm, &progress, args.json);
+    }
+    if let Some(count) = args.validators {
+        return validators::run(&args.swarm, count.into(), &progress, args.json);
     }
     let mut swarm = swarm::prepare(&tuning::tuned(&args.swarm, args.script.rounds)?, &progress)?;
     tuning::vest_early(&args.swarm, &mut swarm)?;

@@ -29,13 +29,15 @@ const SETS: [&str; 5] = [
     "timing.collect_secs=8",
     "membership.finality_rounds=8",
 ];
+/// The arguments with which each peer starts.
+pub(super) const START: [&str; 2] = ["peer", "--archive"];
 /// The work of an honest stranger must count within this many rounds.
 const SOON: u64 = 16;
 
 #[derive(Debug, Default, Serialize)]
-struct Report {
+pub(super) struct Report {
     ok: bool,
-    faults: Vec<String>,
+    pub faults: Vec<String>,
     peers: Vec<Fate>,
     /// The largest share of the votes that all cheats together have had.
     cheats_votes: f64,
@@ -45,7 +47,7 @@ struct Report {
 #[derive(Debug, Default, Serialize)]
 struct Fate {
     id: PeerId,
-    /// `founder`, `stranger` or `cheat`.
+    /// `founder`, `validator`, `stranger` or `cheat`.
     role: &'static str,
     counted_in: Option<u64>,
     voted_from: Option<u64>,
@@ -54,48 +56,60 @@ struct Fate {
     lost_points: u64,
 }
 
-pub fn run(args: &SwarmArgs, progress: &Progress, json: bool) -> Result<()> {
+/// Returns the options for so many `honest` peers, and the user's cheats or else the `usual` one.
+///
+/// # Errors
+/// A cheat's own work is not false (exit code 2).
+pub(super) fn with_cheats(args: &SwarmArgs, honest: u64, usual: Cheat) -> Result<SwarmArgs> {
     let cheat = if args.cheat.is_empty() {
-        vec![Cheat::Collude]
+        vec![usual]
     } else {
         args.cheat.clone()
     };
-    if args.peers < 2 {
-        return Err(usage(
-            "--peers 1: this demo needs a founder and a stranger, so at least 2",
-        ));
-    }
     if let Some(kind) = cheat.iter().find(|kind| !kind.works_falsely()) {
         return Err(usage(format!(
             "--cheat {}: this demo shows strangers whose work is false, such as skip, data, copy or collude",
             kind.name()
         )));
     }
-    let args = SwarmArgs {
-        peers: args.peers + cheat.iter().map(|kind| kind.peers() as u64).sum::<u64>(),
+    Ok(SwarmArgs {
+        peers: honest + cheat.iter().map(|kind| kind.peers() as u64).sum::<u64>(),
         cheat,
         sets: SETS.map(str::to_owned).into_iter().chain(args.sets.clone()).collect(),
         ..args.clone()
-    };
+    })
+}
+
+pub fn run(args: &SwarmArgs, progress: &Progress, json: bool) -> Result<()> {
+    if args.peers < 2 {
+        return Err(usage(
+            "--peers 1: this demo needs a founder and a stranger, so at least 2",
+        ));
+    }
+    let args = with_cheats(args, args.peers, Cheat::Collude)?;
     let mut swarm = swarm::prepare(&args, progress)?;
     let founder = swarm.peers[0].id;
     swarm.config.genesis.retain(|member| member.id == founder);
     let steward = founder.to_string();
     let steering = toml::toml! { open = true stewards = [steward] wait_secs = 1.0 };
-    let mut story = Story::start(&mut swarm, steering, &["peer", "--archive"], progress)?;
+    let mut story = Story::start(&mut swarm, steering, &START, progress)?;
     story.shows_audits = true;
     let report = play(&mut story).and_then(|()| conclude(&story));
     story.finish(report, |report| &report.faults, json)
 }
 
 /// Returns the founder's last state; `None` if it has none yet.
-fn last_state(story: &Story<'_>) -> Option<ChainState> {
+pub(super) fn last_state(story: &Story<'_>) -> Option<ChainState> {
     let store = Store::open_read_only(story.swarm.peers[0].dir.path()).ok()?;
     newest_state(&store).ok()?
 }
 
 /// Waits until the founder's state fulfils a condition, and returns that state.
-fn until(story: &mut Story<'_>, what: &str, holds: impl Fn(&Story<'_>, &ChainState) -> bool) -> Result<ChainState> {
+pub(super) fn until(
+    story: &mut Story<'_>,
+    what: &str,
+    holds: impl Fn(&Story<'_>, &ChainState) -> bool,
+) -> Result<ChainState> {
     let seen = std::cell::Cell::new(0);
     story.until(what, |story| {
         let is_new = seen.replace(story.rounds.len()) < story.rounds.len();
@@ -103,7 +117,7 @@ fn until(story: &mut Story<'_>, what: &str, holds: impl Fn(&Story<'_>, &ChainSta
     })
 }
 
-fn is_banned(state: &ChainState, id: &PeerId) -> bool {
+pub(super) fn is_banned(state: &ChainState, id: &PeerId) -> bool {
     state.member(id).is_some_and(|one| one.status == MemberStatus::Banned)
 }
 
@@ -134,11 +148,16 @@ fn play(story: &mut Story<'_>) -> Result<()> {
 }
 
 /// Follows the founder's records from the first on, and prints the result.
-fn conclude(story: &Story<'_>) -> Result<Report> {
+pub(super) fn conclude(story: &Story<'_>) -> Result<Report> {
     let (swarm, mut report) = (&*story.swarm, Report::default());
+    let validators = swarm.config.to_typed().steering.validators;
+    let (keeper, keepers) = match validators.is_empty() {
+        true => ("founder", "the founder"),
+        false => ("validator", "every validator"),
+    };
     let role = |id: &PeerId| match swarm.cheats.contains_key(id) {
         true => "cheat",
-        false if *id == swarm.peers[0].id => "founder",
+        false if *id == swarm.peers[0].id || validators.contains(id) => keeper,
         false => "stranger",
     };
     let fate = |id: PeerId| Fate {
@@ -181,7 +200,7 @@ fn conclude(story: &Story<'_>) -> Result<Report> {
             .iter()
             .filter_map(|(what, round)| Some(format!("{what} round {}", (*round)?)));
         story.progress.line(&format!(
-            "  {} {:<8} {:>6} final points, {:>4} lost; {}",
+            "  {} {:<9} {:>6} final points, {:>4} lost; {}",
             fate.id.short(),
             fate.role,
             thousands(fate.final_points),
@@ -201,8 +220,8 @@ fn conclude(story: &Story<'_>) -> Result<Report> {
             format!("the work of every honest stranger counted within {SOON} rounds"),
         ),
         (
-            all("founder", is_paid) && all("stranger", is_paid),
-            "the founder and every honest stranger were paid".into(),
+            all(keeper, is_paid) && all("stranger", is_paid),
+            format!("{keepers} and every honest stranger were paid"),
         ),
         (
             all("cheat", |fate| fate.banned_in.is_some() && fate.final_points == 0),

@@ -1,9 +1,9 @@
-//! A short `murmur demo` with the training algorithm DiLoCo.
+//! Short runs of `murmur demo`: with the training algorithm DiLoCo, and with validators.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use crate::common::{demo_story, events, json, murmur};
+use crate::common::{SMALL, demo_story, events, json, murmur, stderr, text};
 use serde_json::Value;
 
 #[test]
@@ -22,6 +22,34 @@ fn a_short_demo_ends_well_and_its_figures_can_be_recomputed() {
         &sets,
     );
     recomputed(&home.join("demo"), &["peer-1", "peer-2", "peer-3", "newcomer"], &report);
+}
+
+#[test]
+#[ignore = "nightly"]
+fn the_demo_with_validators_bans_its_cheat_and_pays_all_others() {
+    let home = tempfile::tempdir().unwrap();
+    text(home.path());
+    let mut args = vec![
+        "demo",
+        "--validators",
+        "4",
+        "--json",
+        "--text",
+        "text.txt",
+        "--dir",
+        "demo",
+    ];
+    let sizes = SMALL.iter().filter(|set| set.starts_with("model."));
+    args.extend(sizes.flat_map(|set| ["--set", set]));
+    let output = murmur(home.path(), &args);
+    assert!(output.status.success(), "{}", stderr(&output));
+    let report = json(&output);
+    let peers = report["peers"].as_array().unwrap();
+    assert_eq!(peers.len(), 7);
+    for peer in peers {
+        assert_eq!(peer["voted_from"].is_u64(), peer["role"] == "validator", "{peer}");
+        assert_eq!(peer["final_points"] == 0, peer["role"] == "cheat", "{peer}");
+    }
 }
 
 /// Checks the report's rounds, tokens, counted work, audits and shares against the peers' own files.
