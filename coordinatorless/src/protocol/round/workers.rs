@@ -5,8 +5,8 @@
 //!
 //! Validators have fast lines, and decide a record before the members have its update, so members begin late. The deadline
 //! therefore adds the [`exchange_time`] on the planned line, which holds however fast all other members are. If members with a
-//! third of the batches are slower still, the deadline follows them. It does so only up to [`MOST`] times `collect_secs`, since
-//! cheats may have any share of the batches.
+//! third of the batches are slower still, the deadline follows them. It does so only for up to [`MOST`] times `collect_secs`
+//! beyond that time, since cheats may have any share of the batches.
 
 use super::contributions::CHANCES;
 use super::peers::Peers;
@@ -22,20 +22,23 @@ const HOME_LINE_MBIT: f64 = 20.0;
 /// The time that a member with the planned line needs besides its training; 0 in a run without validators.
 ///
 /// Members pass the last record's update on to each other, so each uploads it about once. Then a member sends its own contribution to
-/// the summers, or to as many validators. Only counted bytes lengthen the time, and the run limits these.
+/// the summers, or to as many validators. Every blob counts with the largest size that the run allows, because a cheat can declare less.
 pub(in crate::protocol) fn exchange_time(ctx: &Context) -> Micros {
-    let last = ctx.history.get(&ctx.chain.agreed.round);
-    let Some((_, last)) = last.filter(|_| Validators::exist(&ctx.chain)) else {
+    if !Validators::exist(&ctx.chain) {
         return 0;
-    };
-    let bytes = |blobs: &[Contribution]| blobs.iter().map(|one| one.commit.len as f64).sum::<f64>();
-    let contributions = &last.record.contributions;
-    let own = bytes(contributions) / contributions.len().max(1) as f64;
+    }
+    let (charter, round) = (ctx.chain.charter(), ctx.chain.agreed.round);
+    let blobs = ctx
+        .history
+        .get(&round)
+        .map_or(0, |(_, last)| last.record.update().len());
+    let update = blobs as f64 * charter.max_blob_bytes(&ctx.config, round) as f64;
+    let own = charter.max_contribution_bytes(&ctx.config, round.next()) as f64;
     let mbit = match ctx.settings.scale.line_mbit {
         0.0 => HOME_LINE_MBIT,
         mbit => mbit.max(1.0),
     };
-    micros((bytes(&last.record.update()) + SUMMERS as f64 * own) / (mbit * 125_000.0))
+    micros((update + SUMMERS as f64 * own) / (mbit * 125_000.0))
 }
 
 /// Whether a round waits for this member until its deadline, if the member is alive and has batches.
@@ -67,7 +70,7 @@ pub(in crate::protocol) fn are_left_out(ctx: &Context, peers: &Peers, record: &R
 /// Whether the deadline should move, because members with more than a third of the batches have not delivered in `train_secs`.
 pub(in crate::protocol) fn are_late(ctx: &Context, peers: &Peers, has_delivered: impl Fn(&PeerId) -> bool) -> bool {
     let timing = &ctx.settings.timing;
-    let overtime = micros(timing.train_secs)..MOST * micros(timing.collect_secs);
+    let overtime = micros(timing.train_secs)..exchange_time(ctx) + MOST * micros(timing.collect_secs);
     if !Validators::exist(&ctx.chain) || ctx.is_idle() || !overtime.contains(&ctx.now.saturating_sub(ctx.round_began)) {
         return false;
     }
