@@ -134,15 +134,11 @@ fn price(config: &RunConfig, chain: &ChainState, me: &PeerId, has_leader: bool) 
     }
     // A mandate allows no fork before the model on which its signer has last worked.
     let attended = chain.last_attended_by(me).unwrap_or_default();
-    let grants = chain
-        .ledger
-        .get(me)
-        .into_iter()
-        .flat_map(|account| &account.provisional);
-    let points: u128 = grants
-        .filter(|grant| grant.round >= attended)
-        .map(|grant| grant.points)
-        .sum();
+    let points = chain.ledger.get(me).map_or(0, |account| {
+        let later = account.provisional.iter().filter(|grant| grant.round >= attended);
+        // The ledger does not keep the rounds of contested points.
+        account.contested + later.map(|grant| grant.points).sum::<u128>()
+    });
     format!(
         "A reclaim discards all work after the leader's last model. This order allows that for at most {} of this member, from round {attended} on.",
         count(points, "point")
