@@ -127,14 +127,6 @@ impl Rounds {
             .max(LEAST_GRACE.0);
         (grace < self.train_secs / 5.0).then(|| (self.train_secs + grace).ceil())
     }
-
-    /// Returns `timing.collect_secs` for a run with validators, whose round begins before the other members have the last one's
-    /// updates. A member may also finish a step of `step_secs` after `train_secs`, within half of the remaining time.
-    fn collect_secs_with_validators(&self, step_secs: f64) -> f64 {
-        let exchange = self.way.idle_secs + step_secs.min(self.way.idle_secs);
-        let least = (LEAST_GRACE.1 * self.train_secs).max(LEAST_GRACE.0.min(self.train_secs / 4.0));
-        (self.train_secs + exchange + least).ceil()
-    }
 }
 
 /// A run whose rounds are to be chosen.
@@ -257,11 +249,7 @@ impl<'a> Sizing<'a> {
             timing.train_secs = rounds.train_secs,
                 format!("The steps take about {}; slower members stop here.", time(rounds.busy_secs));
         }
-        if plan.has_validators() {
-            let secs =
-                rounds.collect_secs_with_validators(self.machine.slowest().step_secs(plan.training.tokens_per_step()));
-            choose! { plan: timing.collect_secs = secs, "Adds the whole exchange, because validators begin a round before the others have its model."; }
-        } else if let Some(secs) = rounds
+        if let Some(secs) = rounds
             .collect_secs()
             .filter(|_| self.is_crowd() && !self.machine.card.is_cpu())
         {

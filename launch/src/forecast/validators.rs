@@ -167,10 +167,11 @@ impl ValidatorForecast {
                 percent(share)
             ));
         }
-        let needed = forecast.round_secs + forecast.audit_secs;
+        // The deadline adds the exchange by itself (R53).
+        let needed = forecast.round_secs - forecast.exchange_secs + forecast.audit_secs;
         if forecast.members > self.count && needed > config.timing.collect_secs {
             all.push(format!(
-                "A round takes {} with its exchange and its openings for audits, longer than timing.collect_secs. Validators have faster lines and go on, so other members miss rounds or are not paid for them. Raise that setting to {:.0} or more.",
+                "A round takes {} with its openings for audits, longer than timing.collect_secs. Validators have faster lines and go on, so other members miss rounds or are not paid for them. Raise that setting to {:.0} or more.",
                 time(needed),
                 needed.ceil()
             ));

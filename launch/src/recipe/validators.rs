@@ -3,6 +3,7 @@
 use observer::output::count;
 
 use super::Recipe;
+use crate::forecast::rounds::GOOD_SHARE;
 use crate::forecast::time;
 use crate::forecast::validators::opened_bytes;
 use crate::run_file::{LONG_VERDICT_ROUNDS, choose, vesting_with_validators};
@@ -16,8 +17,8 @@ impl Recipe {
         let opened = opened_bytes(plan, expected.members, validators).unwrap_or(0.0);
         let opening_secs = expected.line.upload_secs(opened);
         if opening_secs > self.rounds.train_secs {
-            let secs = plan.shared.timing.collect_secs + (opening_secs - self.rounds.train_secs).ceil();
-            choose! { plan: timing.collect_secs = secs, "Covers the exchange, and the time in which a member opens its round to the validators."; }
+            let secs = (opening_secs / GOOD_SHARE).ceil();
+            choose! { plan: timing.collect_secs = secs, "Covers the time in which a member opens its round to the validators."; }
         }
         let round_secs = self.rounds.round_secs() + (opening_secs - self.rounds.busy_secs).max(0.0);
         // The run file may leave the time for a verdict to Murmur, which never takes more than the long one.

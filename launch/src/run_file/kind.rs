@@ -15,7 +15,7 @@ const WAY_TO_ELECTORS: &str = "For a run with electors, add --private, --open or
 /// With validators, points wait for two days, so that a member's escrow outlasts its night.
 const VESTING_SECS: f64 = 2.0 * 24.0 * 3600.0;
 
-const WITH_VALIDATORS: &str = "This is a run with validators: you trust that fewer than a third of them lie, and the run waits while a third are away. Its founder is the only validator, and must be trusted entirely, until it names others. This kind of run is little tested, so do not rely on it for money yet.";
+const WITH_VALIDATORS: &str = "This is a run with validators: you trust that fewer than a third of them lie, and the run waits while a third are away. Its founder is the only validator, and must be trusted entirely, until it names others.";
 
 const AUDITS_OF_VALIDATORS: &str = "False work does not pay: the validators audit a member more often the fewer points it has to lose, and its steps grow with those points.";
 

@@ -18,9 +18,9 @@ fn a_run_with_validators_keeps_its_days_and_waits_for_home_lines() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     huge_text(home);
-    for (options, days, validators) in [
-        ("--model 1b --members 32 --card 4090,3090", 14.0, 4),
-        ("--model 360m --members 128 --card 4090 --line 50/10", 3.0, 1),
+    for (options, days, validators, mbit) in [
+        ("--model 1b --members 32 --card 4090,3090", 14.0, 4, 20),
+        ("--model 360m --members 128 --card 4090 --line 50/10", 3.0, 1, 10),
     ] {
         let file = init(
             home,
@@ -31,11 +31,14 @@ fn a_run_with_validators_keeps_its_days_and_waits_for_home_lines() {
         assert_eq!(number(&file["audit_steps"]), (steps / 2.0).ceil());
 
         let plan = report(home, "plan init.toml");
-        let (run, timing) = (&plan["forecasts"][0], &file["timing"]);
+        let run = &plan["forecasts"][0];
         assert_eq!(run["validators"]["count"], validators);
         assert!((0.95..=1.0).contains(&(number(&run["days"]) / days)), "{run}");
         assert!((1.9..2.2).contains(&(number(&run["vesting_secs"]) / 86_400.0)), "{run}");
-        assert!(number(&timing["collect_secs"]) > number(&timing["train_secs"]) + number(&run["exchange_secs"]));
+        assert_eq!(
+            file["training"]["scale"]["line_mbit"], mbit,
+            "the deadline adds the exchange on this line"
+        );
         let mut settings = plan["settings"].as_array().unwrap().iter();
         let verdict_rounds = settings.find(|one| one["key"] == "verification.verdict_rounds");
         assert!(

@@ -3,7 +3,6 @@
 //! It follows `validators/escrow.rs` and `open/places.rs` in `coordinatorless/src/chain`, and a test holds it against the
 //! simulator. All members come at once, and stay. Work and escrow are counted in steps.
 
-use coordinatorless::chain::ledger::liveness_millionths;
 use coordinatorless::config::RunConfig;
 
 use crate::forecast::steps::{CardSteps, Steps};
@@ -106,11 +105,9 @@ pub(super) struct Played {
 
 struct Member<'a> {
     card: &'a CardSteps,
-    /// The sum of its points before each round, from round 1 on.
-    earned: Vec<f64>,
-    /// The sum of its steps before each round.
+    /// The sum of its steps before each round, from round 1 on.
     worked: Vec<f64>,
-    rewarded_rounds: usize,
+    worked_rounds: usize,
     most_steps: f64,
 }
 
@@ -118,7 +115,7 @@ impl Member<'_> {
     /// Returns the steps that an open run allows a stranger. They grow by a quarter in a round at most.
     fn quota(&self) -> f64 {
         let grown = (self.card.steps as f64).min((1.25 * self.most_steps).floor() + 1.0);
-        if self.rewarded_rounds < SEASON {
+        if self.worked_rounds < SEASON {
             return grown;
         }
         let now = self.worked.len() - 1;
@@ -135,8 +132,6 @@ pub(super) struct Crowd<'a> {
     budget: f64,
     /// The number of played rounds.
     round: usize,
-    /// The bonus for staying, by the number of rewarded rounds.
-    multipliers: Vec<f64>,
 }
 
 impl<'a> Crowd<'a> {
@@ -144,9 +139,8 @@ impl<'a> Crowd<'a> {
         let (validators, cards) = (validators.min(members), cards.all());
         let member = |at: usize| Member {
             card: &cards[if at < validators { 0 } else { at * cards.len() / members }],
-            earned: vec![0.0],
             worked: vec![0.0],
-            rewarded_rounds: 0,
+            worked_rounds: 0,
             most_steps: 0.0,
         };
         // The lot mixes the cards of the keys that wait.
@@ -158,13 +152,10 @@ impl<'a> Crowd<'a> {
             validators,
             budget: observer::validators::audit_steps(config) as f64,
             round: 0,
-            multipliers: Vec::new(),
         }
     }
 
     pub fn play(&mut self) -> Played {
-        let seconds = self.round as u64 * self.config.rewards.nominal_round_secs;
-        self.multipliers.push(liveness_millionths(seconds) as f64);
         let escrows = Vec::from_iter(self.members.iter().map(|member| self.escrow(member)));
         let mut steps = self.assign(&escrows);
         let usual = f64::from(self.config.verification.audit_permille) / 1000.0 / self.validators as f64;
@@ -180,9 +171,7 @@ impl<'a> Crowd<'a> {
             .iter_mut()
             .for_each(|steps| *steps = steps.min(spare));
         for (member, steps) in self.members.iter_mut().zip(steps) {
-            let points = steps * self.multipliers[member.rewarded_rounds];
-            member.earned.push(member.earned[self.round] + points);
-            member.rewarded_rounds += usize::from(steps > 0.0);
+            member.worked_rounds += usize::from(steps > 0.0);
             member.worked.push(member.worked[self.round] + steps);
             member.most_steps = member.most_steps.max(steps);
         }
@@ -220,7 +209,7 @@ impl<'a> Crowd<'a> {
         let vested = last_conviction
             .saturating_sub(rewards.vesting_rounds as usize)
             .min(newest);
-        (member.earned[newest] - member.earned[vested]) / self.multipliers[member.rewarded_rounds]
+        member.worked[newest] - member.worked[vested]
     }
 
     /// Returns the steps that each validator expects to replay of a claim.

@@ -104,15 +104,17 @@ fn a_validator_fetches_every_update_and_needs_a_line_for_it() {
 }
 
 #[test]
-fn too_few_validators_and_a_deadline_without_time_for_the_exchange_get_warnings() {
+fn too_few_validators_and_a_deadline_without_time_for_the_openings_get_warnings() {
     assert_eq!(forecast(32, &[]).1, "");
     for (set, words) in [
         ("plan.validators=1", "trusted entirely"),
         ("plan.validators=3", "while any of them is away"),
-        ("timing.collect_secs=335", "miss rounds"),
     ] {
         assert!(forecast(32, &[set]).1.contains(words), "{set}");
     }
+    let deadline = "timing.collect_secs=335";
+    assert_eq!(forecast(32, &[deadline]).1, "", "the deadline adds the exchange");
+    assert!(forecast(32, &[deadline, "plan.line=0.2"]).1.contains("miss rounds"));
     assert_eq!(forecast(2, &[]).0.count, 2, "validators are members");
 }
 
