@@ -95,8 +95,8 @@ fn one_key_that_withholds_its_updates_stretches_rounds_only_by_the_exchange() {
         kind: LiarKind::Withholder,
         peers: vec![9],
     }];
-    // Thirteen contributions of 2 MB take 10.4 s at 20 Mbit/s, and the agreement takes under a second.
-    let longest = scenario.timing.collect_secs + 10.4 + 1.0;
+    // Thirteen contributions of 4 MiB take 21.8 s at 20 Mbit/s, and the agreement takes under a second.
+    let longest = scenario.timing.collect_secs + 21.8 + 1.0;
     let secs = played(&conditions, &scenario).report.virtual_secs;
     assert!(secs <= 8.0 * longest, "{secs}");
 }
