@@ -42,7 +42,9 @@ fn arm_of(plan: &RunPlan, workers: u64) -> Result<Table> {
         variant: Variant::default(),
     };
     let mut training = Table::try_from(planned)?;
-    training.retain(|key, _| ["optimizer", "late", "rule"].contains(&key));
+    training.retain(|key, _| ["optimizer", "late"].contains(&key));
+    // The table omits the default rule, which is not the lab's default.
+    training.insert("rule".to_owned(), Value::try_from(planned.rule)?);
     if let Some(Value::Table(optimizer)) = training.get_mut("optimizer") {
         optimizer.remove("lr");
     }
@@ -75,8 +77,10 @@ fn scale_of(plan: &RunPlan, workers: u64) -> Result<Table> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use trainer::config::AggregationRule;
+
     use super::*;
-    use crate::algorithms::plan::Arm;
+    use crate::algorithms::plan::{Arm, Plan, Preset};
 
     #[test]
     fn an_arm_gets_the_exchange_for_its_workers_and_keeps_its_own_values() {
@@ -102,5 +106,24 @@ mod tests {
             (0.5, Some(9))
         );
         assert!(matches!(many.kind, Kind::Sparse { k: 256, .. }));
+    }
+
+    #[test]
+    fn an_arm_follows_the_rule_of_its_run_file_unless_a_trouble_names_another() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (written, expected) in [
+            ("", AggregationRule::Agreement),
+            ("training.rule = 'mean'", AggregationRule::Mean),
+        ] {
+            std::fs::write(&file, written).unwrap();
+            let mut arm = format!("name = 'a'\nrun_file = {:?}", file.path()).parse().unwrap();
+            expand(&mut arm, 4).unwrap();
+            let mut series = Plan::preset(Preset::Short).series.remove(0);
+            series.arms = vec![arm.try_into().unwrap()];
+            let mut task = series.trials().remove(0);
+            assert_eq!(task.training().unwrap().rule, expected);
+            task.trouble.attackers = 1;
+            assert_eq!(task.training().unwrap().rule, AggregationRule::MedianNorm);
+        }
     }
 }

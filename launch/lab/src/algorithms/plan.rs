@@ -320,7 +320,7 @@ pub struct Task {
 }
 
 impl Task {
-    /// Returns all training settings.
+    /// Returns all training settings. A trouble's rule replaces the arm's.
     ///
     /// # Errors
     /// The arm names an unknown setting, or gives a value of the wrong type.
@@ -331,7 +331,11 @@ impl Task {
         let mut all = Table::try_from(training).map_err(|error| self.wrong(&error))?;
         lay_over(&mut all, &self.training);
         all.remove(SCALE);
-        all.try_into().map_err(|error| self.wrong(&error))
+        let mut training: TrainingConfig = all.try_into().map_err(|error| self.wrong(&error))?;
+        if self.trouble != Trouble::default() {
+            training.rule = self.trouble.rule;
+        }
+        Ok(training)
     }
 
     /// Returns the settings for many workers.
