@@ -40,7 +40,7 @@ use serde::Serialize;
 use trainer::codec::reference::heavy_tailed;
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, Slices};
 
-use self::efficiency::{RunShape, likely_range, sum_noise};
+use self::efficiency::{RunShape, evenness, likely_range, sum_noise};
 pub use self::expected::{Expected, Machine};
 pub use self::line::Line;
 pub use self::steps::Limit;
@@ -256,6 +256,7 @@ impl Forecast {
         let days_alone = |steps: u64, factor: f64| (own_ends + steps as f64 * step_secs / factor) / 86_400.0;
         let shape = to_come.map(|tokens| RunShape {
             members,
+            evenness: evenness(cards.each()),
             params: plan.param_count(),
             is_fine_tuning: plan.fine_tuning.is_some(),
             tokens,

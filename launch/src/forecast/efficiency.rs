@@ -39,6 +39,8 @@ const MEASURED_LENGTHS: (f64, f64) = (5.0, 275.0);
 #[derive(Clone, Copy, Debug)]
 pub struct RunShape {
     pub members: usize,
+    /// See [`evenness`].
+    pub evenness: f64,
     /// The parameters of the model, including frozen ones.
     pub params: usize,
     pub tokens: u64,
@@ -79,7 +81,8 @@ impl RunShape {
 
     /// Returns the factor of a new model whose members exchange whole updates.
     fn factor_of_pretraining(&self) -> f64 {
-        let crowd = (self.members - 1) as f64 / DOUBLING_MEMBERS;
+        let effective_members = (self.members as f64 * self.evenness).max(1.0);
+        let crowd = (effective_members - 1.0) / DOUBLING_MEMBERS;
         let smallness = (1e9 / self.params as f64).powf(SIZE_EXPONENT);
         let local_steps = crowd * smallness * self.length().powf(LENGTH_EXPONENT);
         1.0 + local_steps + COST_OF_BATCH * self.batch()
@@ -108,6 +111,15 @@ impl RunShape {
         let critical = 2048.0 * 0.0471 * (self.tokens as f64).powf(0.462);
         self.round_tokens / self.steps as f64 / critical
     }
+}
+
+/// Returns the share of their number for which members count, if equally many do each of these amounts of `work` in a round.
+/// It is 1 for equal work. Updates are weighted by their tokens, so the members count as the squared sum of their work over
+/// the sum of its squares, as they do for the outer rate.
+pub fn evenness(work: impl Iterator<Item = f64>) -> f64 {
+    let work = Vec::from_iter(work);
+    let squares: f64 = work.iter().map(|one| one * one).sum();
+    work.iter().sum::<f64>().powi(2) / squares / work.len() as f64
 }
 
 /// Returns the lowest and the highest likely value of an estimated token factor.
@@ -162,6 +174,7 @@ mod tests {
     fn shape_of((params, tokens, members, step_tokens, _): Published) -> RunShape {
         RunShape {
             members,
+            evenness: 1.0,
             params: params as usize,
             tokens: tokens as u64,
             is_fine_tuning: false,
@@ -194,6 +207,7 @@ mod tests {
         ] {
             let shape = RunShape {
                 members,
+                evenness: 1.0,
                 params: 72_500,
                 tokens,
                 is_fine_tuning: false,
@@ -204,5 +218,45 @@ mod tests {
             };
             assert!((shape.token_factor() / measured - 1.0).abs() < 0.3, "{shape:?}");
         }
+    }
+
+    #[test]
+    fn slow_members_cost_as_little_as_was_measured() {
+        // Returns the tokens of one computer that are worth 48 rounds of members with these steps.
+        let worth = |steps: &[f64]| {
+            let round_tokens = 16.0 * 128.0 * steps.iter().sum::<f64>();
+            let shape = RunShape {
+                members: 16 * steps.len(),
+                evenness: evenness(steps.iter().copied()),
+                params: 35_040,
+                tokens: 48 * round_tokens as u64,
+                is_fine_tuning: false,
+                round_tokens,
+                steps: 20,
+                bytes_per_param: 0.053,
+                sum_noise: 0.24,
+            };
+            shape.tokens as f64 / shape.token_factor()
+        };
+        // The measured ratio is 0.96, and these bounds are two standard errors away.
+        let ratio = worth(&[20.0, 5.0]) / worth(&[20.0]);
+        assert!((0.86..1.07).contains(&ratio), "{ratio}");
+    }
+
+    #[test]
+    fn members_count_by_their_work() {
+        for (work, expected) in [
+            (&[7.0][..], 1.0),
+            (&[3.0; 4], 1.0),
+            (&[3.0, 1.0], 0.8),
+            (&[9.0, 0.0], 0.5),
+        ] {
+            assert_eq!(evenness(work.iter().copied()), expected, "{work:?}");
+        }
+        let pair = RunShape {
+            evenness: 0.3,
+            ..shape_of(MULOCO[5])
+        };
+        assert_eq!(pair.factor_of_pretraining(), 1.0 + COST_OF_BATCH * pair.batch());
     }
 }

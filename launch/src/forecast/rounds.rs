@@ -10,7 +10,7 @@ use coordinatorless::chain::members::MAX_MEMBERS;
 use observer::output::count;
 
 pub use super::efficiency::TOKENS_PER_PARAMETER;
-use super::efficiency::{RunShape, USEFUL_STEPS};
+use super::efficiency::{RunShape, USEFUL_STEPS, evenness};
 use super::ways::{SLICES_FROM, Way};
 use super::{Machine, time};
 use crate::run_file::scale::EXCHANGE_SHARE;
@@ -395,6 +395,7 @@ impl<'a> Sizing<'a> {
             train_secs: self.train_secs(work, way),
             shape: RunShape {
                 members: self.members,
+                evenness: evenness(self.machine.cards().map(|(_, pace)| 1.0 / pace.token_secs)),
                 params: self.plan.param_count(),
                 tokens: self.tokens,
                 is_fine_tuning: self.plan.fine_tuning.is_some(),

@@ -73,8 +73,13 @@ impl Steps {
         &self.0[self.0.len() - 1]
     }
 
+    /// Lists the steps of each card.
+    pub(super) fn each(&self) -> impl Iterator<Item = f64> {
+        self.0.iter().map(|card| card.steps as f64)
+    }
+
     pub(super) fn mean(&self) -> f64 {
-        self.0.iter().map(|card| card.steps as f64).sum::<f64>() / self.0.len() as f64
+        self.each().sum::<f64>() / self.0.len() as f64
     }
 
     /// Returns the mean time of training. Each card counts by its speed.
