@@ -13,6 +13,7 @@
 pub mod advice;
 pub mod alone;
 pub mod card;
+pub mod duration;
 mod efficiency;
 pub mod ends;
 pub mod expected;
@@ -35,17 +36,18 @@ use coordinatorless::chain::slices::SUMMERS;
 use coordinatorless::chain::weights::MAX_VOTERS;
 use coordinatorless::config::RunConfig;
 use coordinatorless::protocol::longest_round_secs;
-use observer::output::{count, thousands};
+use observer::output::count;
 use serde::Serialize;
 use trainer::codec::reference::heavy_tailed;
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, Slices};
 
+pub use self::duration::time;
 use self::efficiency::{RunShape, evenness, likely_range, sum_noise};
 pub use self::expected::{Expected, Machine};
 pub use self::line::Line;
 pub use self::steps::Limit;
 use self::steps::Steps;
-use self::validators::{Growth, Traffic, ValidatorForecast, opened_bytes};
+use self::validators::{Growth, Traffic, ValidatorForecast};
 use crate::model_source::Originals;
 use crate::peer::resources::capacity::{disk_with, kept_of_round, writes_with};
 use crate::peer::settings::Settings;
@@ -336,6 +338,17 @@ impl Forecast {
         Vec::from_iter(self.validators.iter().flat_map(|one| one.lines(self.members, machine)))
     }
 
+    /// Returns what the founder should know about the run's validators, if it has any.
+    fn validator_warnings(&self, config: &RunConfig) -> Vec<String> {
+        // The deadline adds the exchange by itself (R53).
+        let needed = self.round_secs - self.exchange_secs + self.audit_secs;
+        Vec::from_iter(
+            self.validators
+                .iter()
+                .flat_map(|one| one.warnings(self.members, needed, config)),
+        )
+    }
+
     /// Says how the run compares with one RTX 4090, if the members have slower GPUs.
     pub fn against_rtx4090(&self) -> Option<String> {
         self.rtx4090_alone.as_ref().map(|alone| {
@@ -408,6 +421,15 @@ fn audit_bytes(plan: &RunPlan, codec: &AnyCodec) -> Result<f64> {
         AnyCodec::Sparse(_) => leaves.map_or(codec.params(), |leaves| leaves * ACCUMULATOR_LEAF),
     };
     Ok(2.0 * 4.0 * values as f64)
+}
+
+/// Returns the bytes that a member uploads in each round to open it, if every validator asks the member itself.
+///
+/// # Errors
+/// The run's settings are not valid (exit code 2).
+pub(crate) fn opened_bytes(plan: &RunPlan, members: usize, validators: usize) -> Result<f64> {
+    let codec = codec_of(&plan.architecture(), &plan.training)?;
+    Ok(validators.min(members - 1) as f64 * audit_bytes(plan, &codec)?)
 }
 
 /// Returns the least `verdict_rounds` with which an audit's data arrive in time, if they get half of the line. Half of
@@ -541,19 +563,5 @@ fn range_of_days(days: [f64; 2]) -> String {
             let unit = longest.trim_start_matches(|c: char| c != ' ');
             format!("{} to {longest}", shortest.trim_end_matches(unit))
         }
-    }
-}
-
-/// Returns a duration in the unit that suits it.
-pub fn time(secs: f64) -> String {
-    let (value, unit) = match secs {
-        ..120.0 => (secs, "s"),
-        ..7200.0 => (secs / 60.0, "min"),
-        ..172_800.0 => (secs / 3600.0, "hours"),
-        _ => (secs / 86_400.0, "days"),
-    };
-    match value < 9.95 {
-        true => format!("{value:.1} {unit}"),
-        false => format!("{} {unit}", thousands(value.round() as u64)),
     }
 }

@@ -184,6 +184,8 @@ const LAYERS: &[(&str, &[&str])] = &[
             "gguf",
             "model_folder",
             "model_source",
+            "forecast::duration",
+            "forecast::card",
             "peer",
             "forecast",
             "recipe",

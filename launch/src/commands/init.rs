@@ -13,10 +13,11 @@ use super::data::show::in_one_line;
 use super::plan::MachineArgs;
 use crate::captured::must_have_sandbox;
 use crate::forecast::advice::Adviser;
+use crate::forecast::expected::validator_count;
 use crate::forecast::needs::{MainMemory, relay_advice};
 use crate::forecast::scaling::Scaling;
 use crate::forecast::text::cost_in_words;
-use crate::forecast::{Expected, Forecast, length_in_words, validators};
+use crate::forecast::{Expected, Forecast, length_in_words};
 use crate::model_source::must_read_alike;
 use crate::peer::resources::capacity;
 use crate::recipe::presets::BetterModel;
@@ -41,7 +42,7 @@ pub struct InitArgs {
     #[arg(long)]
     open: bool,
     /// Describe an open run in which this many of the members keep the records and audit, and all others only train. Four survive one fault, and seven survive two.
-    #[arg(long, value_name = "N", value_parser = validators::number, allow_negative_numbers = true)]
+    #[arg(long, value_name = "N", value_parser = validator_count, allow_negative_numbers = true)]
     validators: Option<usize>,
     /// Length of the run, such as 350B [default: 20 for each parameter of a new model, or two epochs for a trained one].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1000..=1 << 50))]

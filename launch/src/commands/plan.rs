@@ -13,11 +13,11 @@ use serde::Serialize;
 use crate::forecast::advice::{Advice, Adviser};
 use crate::forecast::alone::times;
 use crate::forecast::card::{Card, CardMemory, Cards};
-use crate::forecast::expected::{daily_bytes, ping, speed, within};
+use crate::forecast::expected::{daily_bytes, ping, speed, validator_count, within};
 use crate::forecast::needs::{MainMemory, relay_advice};
 use crate::forecast::scaling::Scaling;
 use crate::forecast::text::{MOST_EPOCHS, estimated_tokens, guessed_cost, is_remote};
-use crate::forecast::validators::{self, ValidatorForecast, percent};
+use crate::forecast::validators::{ValidatorForecast, percent};
 use crate::forecast::{Alone, Expected, Forecast, Limit, Line, Machine, length_in_words, time};
 use crate::recipe::presets::BetterModel;
 use crate::run_file::{Choices, PlannedSets, RunPlan, Text, Variants, must_describe_a_run};
@@ -33,7 +33,7 @@ pub struct PlanArgs {
     #[arg(long, value_name = "N", value_parser = members)]
     members: Vec<Counts>,
     /// Number of validators among the members, in a run that has some [default: 1].
-    #[arg(long, value_name = "N", value_parser = validators::number, allow_negative_numbers = true)]
+    #[arg(long, value_name = "N", value_parser = validator_count, allow_negative_numbers = true)]
     validators: Option<usize>,
     #[command(flatten)]
     machine: MachineArgs,

@@ -151,7 +151,7 @@ impl<'a> Adviser<'a> {
         if self.plan.training.compression.k_last.is_some() {
             all.push("k changes during this run. The figures take the k of its first round.".to_owned());
         }
-        all.extend(base.validators.iter().flat_map(|one| one.warnings(base, &self.config)));
+        all.extend(base.validator_warnings(&self.config));
         all.extend(CardMemory::of(self.plan).warning(&self.machine.kinds()));
         all
     }

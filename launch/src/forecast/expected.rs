@@ -9,9 +9,10 @@ use serde::Serialize;
 
 use super::card::{Card, Cards, Pace};
 use super::line::Line;
-use super::validators;
 use crate::run_file::{Choices, RunPlan, two_digits};
 
+/// The most validators that a run's settings can name.
+pub(super) const MOST_VALIDATORS: usize = 16;
 /// Members are assumed to have a GPU for models with at least this many parameters.
 const GPU_PARAMS: usize = 100_000_000;
 /// The seconds and the round trips in which members agree on a round.
@@ -129,7 +130,7 @@ impl Expected {
     fn set(&mut self, key: &str, text: &str) -> Result<(), String> {
         match key {
             "members" => self.members = within(text, 1, MAX_MEMBERS)?,
-            "validators" => self.validators = Some(validators::number(text)?),
+            "validators" => self.validators = Some(validator_count(text)?),
             "card" => self.cards = Some(text.parse()?),
             "line" => self.line = text.parse()?,
             "ping_ms" => self.ping_ms = ping(text)?,
@@ -228,4 +229,11 @@ pub fn within<T: std::str::FromStr + PartialOrd + std::fmt::Display>(
     let number = typed::number(text).ok().and_then(|number| number.parse().ok());
     let number = number.filter(|number| (&least..=&most).contains(&number));
     number.ok_or_else(|| format!("expected a number from {least} to {most}"))
+}
+
+/// Reads a number of validators.
+pub fn validator_count(text: &str) -> Result<usize, String> {
+    within(text, 1, MOST_VALIDATORS).map_err(|why| {
+        format!("{why}, such as 4, which survive one fault, or 7, which survive two. The founder names their ids once they have joined")
+    })
 }

@@ -12,33 +12,16 @@ use observer::validators::tolerance;
 use serde::Serialize;
 
 pub(super) use self::growth::Growth;
-use super::expected::within;
-use super::{Forecast, Line, Machine, audit_bytes, time};
+use super::duration::time;
+use super::expected::Machine;
+use super::line::Line;
 use crate::peer::resources::capacity::disk_with;
-use crate::run_file::{RunPlan, codec_of, two_digits};
+use crate::run_file::two_digits;
 
-/// The most validators that a run's settings can name.
-const MOST: usize = 16;
 /// With fewer validators, the run survives no fault.
 pub const FEWEST_SAFE: usize = 4;
 /// The founder gets a warning if the audits make the run longer by this share.
 const MUCH_LONGER: f64 = 0.25;
-
-/// Reads a number of validators.
-pub fn number(text: &str) -> Result<usize, String> {
-    within(text, 1, MOST).map_err(|why| {
-        format!("{why}, such as 4, which survive one fault, or 7, which survive two. The founder names their ids once they have joined")
-    })
-}
-
-/// Returns the bytes that a member uploads in each round to open it, if every validator asks the member itself.
-///
-/// # Errors
-/// The run's settings are not valid (exit code 2).
-pub fn opened_bytes(plan: &RunPlan, members: usize, validators: usize) -> Result<f64> {
-    let codec = codec_of(&plan.architecture(), &plan.training)?;
-    Ok(validators.min(members - 1) as f64 * audit_bytes(plan, &codec)?)
-}
 
 /// The figures for one validator. Steps and bytes are those of one round.
 #[derive(Clone, Debug, Serialize)]
@@ -150,8 +133,8 @@ impl ValidatorForecast {
         ]
     }
 
-    /// Returns what the founder should know about these validators in a run with this `forecast`.
-    pub(super) fn warnings(&self, forecast: &Forecast, config: &RunConfig) -> Vec<String> {
+    /// Returns what the founder should know about these validators in a run of so many `members`, who need `needed` seconds for a round.
+    pub(super) fn warnings(&self, members: usize, needed: f64, config: &RunConfig) -> Vec<String> {
         let mut all = Vec::new();
         if self.count < FEWEST_SAFE {
             all.push(format!(
@@ -163,13 +146,11 @@ impl ValidatorForecast {
         if let Some(share) = self.extra_time.filter(|share| *share >= MUCH_LONGER) {
             all.push(format!(
                 "The validators can audit too little for {}, so the run takes {} longer. Plan for more validators or fewer members, or give the validators faster GPUs and raise audit_steps.",
-                count(forecast.members as u64, "member"),
+                count(members as u64, "member"),
                 percent(share)
             ));
         }
-        // The deadline adds the exchange by itself (R53).
-        let needed = forecast.round_secs - forecast.exchange_secs + forecast.audit_secs;
-        if forecast.members > self.count && needed > config.timing.collect_secs {
+        if members > self.count && needed > config.timing.collect_secs {
             all.push(format!(
                 "A round takes {} with its openings for audits, longer than timing.collect_secs. Validators have faster lines and go on, so other members miss rounds or are not paid for them. Raise that setting to {:.0} or more.",
                 time(needed),

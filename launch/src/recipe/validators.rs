@@ -4,8 +4,7 @@ use observer::output::count;
 
 use super::Recipe;
 use crate::forecast::rounds::GOOD_SHARE;
-use crate::forecast::time;
-use crate::forecast::validators::opened_bytes;
+use crate::forecast::{opened_bytes, time};
 use crate::run_file::{LONG_VERDICT_ROUNDS, choose, vesting_with_validators};
 
 impl Recipe {

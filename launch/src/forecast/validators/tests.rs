@@ -4,9 +4,10 @@ use coordinatorless::sim::{self, Conditions, Fault, FaultKind, Scenario};
 
 use super::growth::Crowd;
 use super::*;
-use crate::forecast::Expected;
 use crate::forecast::card::Pace;
+use crate::forecast::expected::{MOST_VALIDATORS, validator_count};
 use crate::forecast::steps::Steps;
+use crate::forecast::{Expected, Forecast};
 use crate::run_file::RunPlan;
 
 const RUN: &str = "
@@ -33,7 +34,7 @@ fn forecast(members: usize, sets: &[&str]) -> (ValidatorForecast, String) {
     let (plan, machine) = planned(sets);
     let forecast = Forecast::of(&plan, members, &machine).unwrap();
     let validators = forecast.validators.clone().unwrap();
-    let warnings = validators.warnings(&forecast, &plan.draft().unwrap());
+    let warnings = forecast.validator_warnings(&plan.draft().unwrap());
     (validators, warnings.join("\n"))
 }
 
@@ -121,7 +122,7 @@ fn too_few_validators_and_a_deadline_without_time_for_the_openings_get_warnings(
 #[test]
 fn the_largest_number_is_the_one_that_a_run_can_name() {
     let config = planned(&[]).0.draft().unwrap();
-    for validators in [MOST, MOST + 1] {
+    for validators in [MOST_VALIDATORS, MOST_VALIDATORS + 1] {
         let ids = Vec::from_iter((0..validators).map(|at| format!("{at:064x}")));
         let set = (
             coordinatorless::config::steering::keys::VALIDATORS.to_owned(),
@@ -129,6 +130,6 @@ fn the_largest_number_is_the_one_that_a_run_can_name() {
         );
         let error = config.with([&set]).unwrap().validate().err();
         let is_too_many = error.is_some_and(|error| error.to_string().contains("different ids"));
-        assert_eq!(is_too_many, number(&validators.to_string()).is_err());
+        assert_eq!(is_too_many, validator_count(&validators.to_string()).is_err());
     }
 }
