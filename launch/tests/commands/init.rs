@@ -178,7 +178,8 @@ fn a_short_run_of_a_small_model_takes_larger_steps_at_a_higher_rate() {
 fn two_members_of_a_small_model_take_the_steps_of_one() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
-    text(home);
+    let lines = (0..100_000).map(|number| format!("{number} starlings wheel over the field\n"));
+    fs::write(home.join("text.txt"), String::from_iter(lines)).unwrap();
     for tokens in ["3M", "10M"] {
         let [one, two] = [1, 2].map(|members| {
             let words = format!("--model 1m --text text.txt --tokens {tokens} --card cpu --members {members}");
