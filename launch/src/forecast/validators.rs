@@ -1,4 +1,4 @@
-//! What a run with validators needs of them, and what their audits cost the run.
+//! Forecasts the GPU, line and disk that a validator needs, and the time that its audits add to a run.
 //!
 //! Validators are among the members, and have the fastest card. They sum the slices, and fetch every update and opening (R56).
 

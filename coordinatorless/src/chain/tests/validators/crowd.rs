@@ -47,7 +47,7 @@ struct Crowd {
     machines: Vec<Machine>,
     /// The number of validators that audit. If there are fewer than four, the last validator lies, and any further one is away.
     auditors: usize,
-    /// What an honest replay finds, for each round and member.
+    /// The finding of an honest replay, for each round and member.
     findings: BTreeMap<(Round, PeerId), Finding>,
     verdicts: Vec<SignedVerdict>,
 }
