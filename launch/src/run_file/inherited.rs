@@ -113,6 +113,11 @@ impl Inherited {
         if get(&self.stored, keys::VALIDATORS).is_some() && !is_too_new(keys::VALIDATORS, protocol) {
             file.entry(VALIDATORS).or_insert_with(|| vec![FOUNDER].into());
         }
+        // Validators alone would open the successor, which would then serve a private model and text to everybody.
+        if file.contains_key(VALIDATORS) {
+            let is_open = get(&self.stored, keys::OPEN).and_then(Value::as_bool) == Some(true);
+            file.entry("open").or_insert(is_open.into());
+        }
         if let Some(seed) = get(&self.stored, &format!("training.{SEED_KEY}"))
             && Rules::of(protocol).has_seed()
         {

@@ -13,7 +13,9 @@ use observer::carried::{self, Carried};
 use observer::peer_dir::PeerDir;
 use serde_json::Value;
 
-use crate::common::{copy, decided, json, leave, murmur, refused, run_file, stderr, until, up, wait};
+use crate::common::{
+    copy, decided, ends_within, json, leave, murmur, refused, run_file, said, stderr, until, up, wait,
+};
 
 /// A round has 128 tokens, and the run ends after four. Points become final without audits.
 const RUN: &str = r#"
@@ -246,6 +248,40 @@ fn a_successor_that_cannot_be_is_refused_with_the_reason() {
     let lock = File::open(home.join("first/lock")).unwrap();
     lock.lock().unwrap();
     refuses("empty.toml --continue first", "is running");
+}
+
+#[test]
+fn validators_open_no_successor_of_a_run_that_was_not_open() {
+    let home = ended_run();
+    let home = home.path();
+    let validated = "--set validators=self";
+    let new =
+        "new run.toml --unsafe-economics --set verification.audit_permille=100 --set verification.verdict_rounds=8";
+    for (name, kind) in [
+        ("private", "--private"),
+        ("validated", "--private --set validators=self"),
+        ("open", validated),
+    ] {
+        let mut founder = up(home, name, &words(&format!("{new} {kind}")));
+        assert_eq!(ends_within(&mut founder.0, 150), Some(0), "{}", said(home, name));
+    }
+    for (earlier, options, is_open) in [
+        ("first", validated, false),
+        ("private", validated, false),
+        ("validated", "", false),
+        ("validated", "--open", true),
+        ("open", "", true),
+        ("open", "--private", false),
+    ] {
+        let name = format!("{earlier}{}", options.replace(' ', ""));
+        let line = format!("{new} --continue {earlier} {LONGER} {options}");
+        let _founder = up(home, &name, &words(line.trim_end()));
+        wait(home, &name, &["round>=1"]);
+        let steering = context(home, &name).config.to_typed().steering;
+        assert_eq!(steering.open, is_open, "{line}");
+        assert_eq!(steering.validators.len(), 1, "{line}");
+        assert_eq!(steering.inviters, steering.validators, "{line}");
+    }
 }
 
 #[test]

@@ -63,7 +63,7 @@ pub(super) fn plan(
     let mut plan = RunPlan::load_with(run, sets, Some(&source.inherited))?;
     // A public successor would serve the private model and text to everybody.
     let settings = source.legacy.settings.as_ref();
-    plan.is_private = settings.is_some_and(|old| !old.to_typed().steering.inviters.is_empty());
+    plan.is_private |= settings.is_some_and(|old| !old.to_typed().steering.inviters.is_empty());
     plan.is_open |= settings.is_some_and(|old| old.to_typed().steering.open);
     Ok((plan, Some(source)))
 }
