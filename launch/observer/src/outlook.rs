@@ -132,7 +132,7 @@ fn why_waiting(chain: &ChainState, config: &RunConfig, account: &Account) -> Str
 
 impl Copies {
     /// Says whether the run can do without a peer that has this share of the `votes`.
-    pub fn in_words(&self, votes: f64) -> String {
+    pub fn in_words(&self, votes: f64, has_validators: bool) -> String {
         let part = |blocks: u64| format!("{} of {}", thousands(blocks), count(self.blocks, "block"));
         let text = match *self {
             Self { only_here: 1.., .. } => {
@@ -149,6 +149,9 @@ impl Copies {
             ),
             _ => "three members have each block of the text".to_owned(),
         };
+        if has_validators && votes > 0.0 {
+            return format!("{text}; keep this peer on, because the run counts on each validator");
+        }
         // A hand-over needs heirs with more than a fifth of the votes.
         match votes < 0.8 {
             true => format!("{text}; you may stop this peer with Ctrl-C and switch off"),

@@ -81,6 +81,12 @@ fn four_validators_survive_one_crash_wait_after_two_and_pay_the_strangers() {
         status_says(home, "b", &["survives 1 of its 4"])
     });
     refused(home, &["rest", "2h", "--dir", "b"], 2, &["is a validator"]);
+    until(
+        home,
+        "only a member without a vote is told that it may stop",
+        90,
+        || status_says(home, "b", &["counts on each validator"]) && status_says(home, "x", &["you may stop this peer"]),
+    );
 
     drop(d);
     wait_for_rounds(home, "x", 3);

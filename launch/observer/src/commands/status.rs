@@ -205,7 +205,9 @@ fn print_own(status: &Status, outlook: Option<&Outlook>, totals: &Totals, dir: &
     }
     if let Some(copies) = outlook.and_then(|outlook| outlook.text) {
         let own = status.members.iter().find(|member| member.id == status.me.id);
-        println!("copies   {}", copies.in_words(own.map_or(0.0, |own| own.weight)));
+        let votes = own.map_or(0.0, |own| own.weight);
+        let has_validators = outlook.is_some_and(|outlook| outlook.standing.validators.is_some());
+        println!("copies   {}", copies.in_words(votes, has_validators));
     }
     if status.me.text.fetched > 0 {
         println!(
