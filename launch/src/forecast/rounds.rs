@@ -191,13 +191,16 @@ impl<'a> Sizing<'a> {
         }
     }
 
-    /// Two members of a small model each take the steps of a lone one, in half of its rounds. Steps of half the size would
-    /// spend most of the second member's time on Muon and on exchanges.
+    /// Two members of a small model give up rounds, down to [`FEW_ROUNDS`], if Muon would otherwise take more than a fifth of a
+    /// step. Still larger steps would raise the loss (`launch/lab/results/journey.md`).
     fn wanted_rounds(&self) -> u64 {
+        let usual = fewest_rounds(self.plan);
         if self.members == 2 && self.plan.param_count() < LARGE_MODEL {
-            return fewest_rounds(self.plan).min(FEW_ROUNDS);
+            let ([_, short, _], seq_len) = (STEPS, self.plan.training.seq_len as u64);
+            let step_tokens = ((4.0 * self.muon_tokens()) as u64).max(1).next_multiple_of(seq_len);
+            return (self.tokens / (2 * short * step_tokens)).max(FEW_ROUNDS).min(usual);
         }
-        fewest_rounds(self.plan).max(OPEN_ROUNDS * u64::from(self.plan.is_open && self.is_crowd()))
+        usual.max(OPEN_ROUNDS * u64::from(self.plan.is_open && self.is_crowd()))
     }
 
     /// Returns whether the run has many members, who are strangers or have mixed cards.

@@ -175,18 +175,19 @@ fn a_short_run_of_a_small_model_takes_larger_steps_at_a_higher_rate() {
 }
 
 #[test]
-fn two_members_of_a_small_model_take_the_steps_of_one() {
+fn two_members_of_a_small_model_give_up_rounds_only_in_a_short_run() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     let lines = (0..100_000).map(|number| format!("{number} starlings wheel over the field\n"));
     fs::write(home.join("text.txt"), String::from_iter(lines)).unwrap();
-    for tokens in ["3M", "10M"] {
-        let [one, two] = [1, 2].map(|members| {
-            let words = format!("--model 1m --text text.txt --tokens {tokens} --card cpu --members {members}");
-            init(home, &words)["training"].clone()
-        });
-        assert_eq!(two["batch_sequences"], one["batch_sequences"], "{tokens}");
-        assert_eq!(two["optimizer"]["lr"], one["optimizer"]["lr"], "{tokens}");
+    for (tokens, rounds) in [(3_000_000, 100..110), (10_000_000, 200..220)] {
+        let words = format!("--model 1m --text text.txt --tokens {tokens} --card cpu --members 2");
+        let training = init(home, &words)["training"].clone();
+        let number = |key: &str| training[key].as_u64().unwrap();
+        let step_tokens = number("batch_sequences") * number("seq_len");
+        assert!(step_tokens >= 768, "{training}");
+        let count = tokens / (2 * number("max_inner_steps") * step_tokens);
+        assert!(rounds.contains(&count), "{count} rounds: {training}");
     }
 }
 
