@@ -23,6 +23,8 @@ pass_rounds() { murmur wait --until "round>=$(($(murmur status --json | pick 'it
 final_points() { murmur payout --json | pick 'it["points"]'; }
 awaits() { [[ "$(murmur payout --json | pick 'len(it.get("awaited", []))')" == "$1" ]]; }
 have_all_worked() { [[ "$(murmur ledger show --json | pick 'sum(one["tokens"] > 0 for one in it["members"])')" == 4 ]]; }
+tokens_of() { murmur ledger show --json | pick "sum(one['tokens'] for one in it['members'] if one['id'] == '$1')"; }
+has_more_tokens() { (($(tokens_of "$1") > $2)); }
 collect() { send payout state "$contract" && send payout claim "$contract" --all; }
 paid() { echo $((MONEY - $(balance "$contract"))); }
 
@@ -71,8 +73,11 @@ echo "the last member has passed none of five amendments, and the contract has p
 
 if [[ -n "$returns" ]]; then
   for name in "${FRIENDS[@]}"; do
+    id=$(id_of "$name")
+    tokens=$(tokens_of "$id")
     start "$name" last
-    murmur wait --until 'members>=2' --timeout 120
+    # A visit counts once a record has the visitor's work, and many short rounds can pass while it fetches the model.
+    eventually has_more_tokens "$id" "$tokens"
     pass_rounds 8
     stop "$name"
     murmur wait --until 'members<=1' --timeout 120
