@@ -7,6 +7,7 @@ use clap::Args;
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::guests::GuestList;
 use coordinatorless::config::RunConfig;
+use coordinatorless::internal::Validators;
 use coordinatorless::pass::{Invitation, Terms, unix_time};
 use coordinatorless::store::Store;
 use coordinatorless::ticket::Ticket;
@@ -139,6 +140,7 @@ pub fn run(args: &InviteArgs) -> Result<()> {
     println!("{ticket}");
     tell_options(&peer.settings);
     let effect = match state.is_open(&config) {
+        true if Validators::exist(&state) => "its holders skip the entry test",
         true => "its holders skip the entry test, and vote without an audit",
         false => "it opens the run's text and model",
     };

@@ -48,8 +48,12 @@ pub fn run(args: &ResignArgs) -> Result<()> {
         if args.json {
             return print_json(&json!({ "id": keys.id(), "round": chain.agreed.round }));
         }
+        let when = match Validators::exist(&chain) {
+            true => "",
+            false => " while another member is online, so that it can pass its votes on",
+        };
         println!(
-            "This run has no electors, so signing off is enough, and this member keeps its points. Stop the peer with Ctrl-C while another member is online, so that it can pass its votes on."
+            "This run has no electors, so signing off is enough, and this member keeps its points. Stop the peer with Ctrl-C{when}."
         );
         return Ok(());
     }

@@ -1,7 +1,7 @@
 //! Tells the user of a peer that has signed off what the other members still need from it.
 
 use coordinatorless::config::RunConfig;
-use coordinatorless::internal::{Deciders, Rules};
+use coordinatorless::internal::{Deciders, Rules, Validators};
 use coordinatorless::node::NodeStatus;
 use coordinatorless::types::PeerId;
 use observer::names::label;
@@ -28,6 +28,15 @@ pub fn warn(shared: &Shared<'_>, last: &NodeStatus) {
             "only this computer has {} of the text's {}. Unless a mirror has them, the others cannot train on them until this peer runs again. `murmur status` says when they have all of the text",
             thousands(copies.only_here),
             count(copies.blocks, "block")
+        );
+    }
+    if let Some(all) = Validators::of(&last.chain).filter(|_| Validators::include(&last.chain, &me)) {
+        let effect = match all.awaited(|id| *id != me && last.alive.contains(id)).is_empty() {
+            true => "survives one fault fewer",
+            false => "waits",
+        };
+        tracing::warn!(
+            "this peer is a validator, so the run {effect} until it starts again. To leave for good, first replace it with murmur propose --set validators=ID,ID,ID,ID"
         );
     }
     // In a rest, such a peer stands by.
