@@ -746,6 +746,11 @@ impl RunPlan {
             ),
         ];
         if self.is_open && !config.to_typed().steering.open {
+            if self.has_validators() && !self.choices.names("open") {
+                return Err(usage(
+                    "it was created as a private run, but validators ask for an open one by default; to continue it, add --set open=false",
+                ));
+            }
             return Err(usage(
                 "it was not created as an open run, and --open cannot change that; choose another --dir, or leave the option out and propose --set open=true",
             ));

@@ -113,6 +113,15 @@ mod tests {
     }
 
     #[test]
+    fn a_private_run_is_not_told_to_open_when_it_starts_again() {
+        let [usual, private] = [&[][..], &["open=false"]].map(|sets| parse("validators = ['self']", sets).unwrap());
+        let stored = private.draft().unwrap();
+        let advice = usual.must_fit(&stored).unwrap_err().to_string();
+        assert!(advice.ends_with("add --set open=false"), "{advice}");
+        private.must_fit(&stored).unwrap();
+    }
+
+    #[test]
     fn settings_that_do_not_suit_validators_are_refused_with_the_remedy() {
         for (set, words) in [
             ("validators=4", "murmur propose --set validators="),

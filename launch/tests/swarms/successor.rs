@@ -272,15 +272,20 @@ fn validators_open_no_successor_of_a_run_that_was_not_open() {
         ("validated", "--open", true),
         ("open", "", true),
         ("open", "--private", false),
+        ("open", "--set open=false", false),
     ] {
-        let name = format!("{earlier}{}", options.replace(' ', ""));
-        let line = format!("{new} --continue {earlier} {LONGER} {options}");
-        let _founder = up(home, &name, &words(line.trim_end()));
+        let name = format!("after-{earlier}{}", options.replace(' ', ""));
+        let line = format!("{new} --continue {earlier} {LONGER} --set training.end_tokens=never {options}");
+        let founder = up(home, &name, &words(line.trim_end()));
         wait(home, &name, &["round>=1"]);
         let steering = context(home, &name).config.to_typed().steering;
         assert_eq!(steering.open, is_open, "{line}");
         assert_eq!(steering.validators.len(), 1, "{line}");
         assert_eq!(steering.inviters, steering.validators, "{line}");
+        leave(home, &name, founder);
+        let told = said(home, &name);
+        assert_eq!(told.contains("predecessor was private"), options == "--open", "{told}");
+        assert!(told.contains("this peer is a validator, so the run waits"), "{told}");
     }
 }
 

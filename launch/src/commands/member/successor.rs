@@ -64,7 +64,9 @@ pub(super) fn plan(
     // A public successor would serve the private model and text to everybody.
     let settings = source.legacy.settings.as_ref();
     plan.is_private |= settings.is_some_and(|old| !old.to_typed().steering.inviters.is_empty());
-    plan.is_open |= settings.is_some_and(|old| old.to_typed().steering.open);
+    if !plan.choices.names("open") {
+        plan.is_open = settings.is_some_and(|old| old.to_typed().steering.open);
+    }
     Ok((plan, Some(source)))
 }
 
@@ -268,7 +270,12 @@ fn warn_of_losses(old: &RunConfig, new: &RunConfig, plan: &RunPlan) {
     let has_electors = |config: &RunConfig| {
         Rules::of(config.protocol).allows_electorate() && config.to_typed().steering.absence_secs > 0
     };
+    let is_open = |config: &RunConfig| config.to_typed().steering.open;
     let losses = [
+        (
+            !before.inviters.is_empty() && !is_open(old) && is_open(new),
+            "was private, and this run serves its model and text to everybody with the ticket; --private keeps a successor private",
+        ),
         (
             has_electors(old) && !has_electors(new),
             "had electors, and in this run the members that are online decide; --set absence_secs=3d gives it electors",

@@ -292,9 +292,18 @@ impl Change<'_> {
         let (was_public, is_public) = (old.inviters.is_empty() || old.open, new.inviters.is_empty() || new.open);
         let is_guarded = |steering: &SteeringConfig| steering.open || !steering.inviters.is_empty();
         let is_newly_guarded = (new.open && !old.open) || (is_guarded(new) && !is_guarded(old));
+        let has_validators = Validators::exist(self.chain);
         let general = [
             (
-                new.open && !old.open,
+                new.open && !was_public,
+                "so anybody with the ticket can fetch the model and the text",
+            ),
+            (
+                new.open && !old.open && has_validators,
+                "so the ticket may be posted: strangers take an entry test, and get no vote",
+            ),
+            (
+                new.open && !old.open && !has_validators,
                 "so the ticket may be posted: strangers take an entry test, and vote once an audit confirms their work. Every key that has worked so far stays trusted",
             ),
             (
@@ -401,6 +410,8 @@ mod tests {
         for (file, set, words) in [
             ("", "inviters=none", "becomes public"),
             ("absence_secs = 0", "open=true", "gets no electors"),
+            ("", "open=true", "can fetch the model and the text"),
+            ("validators = ['self']\nopen = false", "open=true", "get no vote"),
             ("stewards = 'self'", "stewards=none", "nobody is steward"),
             ("", &format!("stewards={}", PeerId([7; 32])), "no known member"),
             ("", k, "from 256 to 512 values"),
