@@ -180,7 +180,9 @@ fn the_first_one_back_in_the_morning_is_alone_and_then_joined_by_the_others() {
     leave(home, "c", c);
     let c = up(home, "c", &["join", "--go-on-alone"]);
     until(home, "it goes on alone", 60, || last_round(home, "c") >= from + 6);
-    assert!(common::status_says(home, "c", &["may be discarded"]));
+    until(home, "it says that its work is at risk", 60, || {
+        common::status_says(home, "c", &["may be discarded"])
+    });
     // Nobody is punished for having been switched off.
     assert_eq!(common::events(home, "c", "slashed"), [] as [serde_json::Value; 0]);
     let [a, b] = ["a", "b"].map(|name| up(home, name, &["join"]));
