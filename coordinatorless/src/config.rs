@@ -141,8 +141,8 @@ settings! {
         /// This many seconds after a round begins, a voter proposes its record even if some members have not delivered.
         /// From protocol 16 on, the voter waits longer while a slow exchange goes on.
         pub collect_secs: f64 = 75.0, within train_secs..=172_800.0, chosen "1.25 × `train_secs`", amended Followed;
-        /// After `collect_secs`, members have this many more seconds to fetch missing contributions. If no record is
-        /// decided by then, another voter proposes one.
+        /// After `collect_secs`, members have this many more seconds to fetch missing contributions, and the proposer may
+        /// use the first half. If no record is decided by then, another voter proposes one.
         // The first view (attempt to agree on the record) then ends.
         pub fetch_secs: f64 = 15.0, within 0.1..=86_400.0, chosen "¼ of `train_secs`, at least 3", amended Followed;
         /// Voters wait this many seconds for missing votes, and for each later proposal. Every failed attempt to agree

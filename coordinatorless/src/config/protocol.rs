@@ -118,6 +118,8 @@ switches! {
     has_caretakers since 20;
     /// A leaver stays until its finished update has arrived, and a hand-over waits for the updates on their way (R30).
     delivers_updates since 20;
+    /// At its deadline, a proposer still fetches the contributions that most voters hold (R10).
+    completes_proposals since 20;
 }
 
 impl Rules {

@@ -435,11 +435,13 @@ impl Contributions {
 
     /// Whether this peer and more than 2/3 of the weight hold a contribution.
     fn is_available(&self, ctx: &Context, one: &Contribution) -> bool {
-        let weight = || {
-            let index = ctx.topology.index_of(&one.member)?;
-            self.holder_weight.get(index).copied()
-        };
-        self.held.contains(&one.commit.blob) && ctx.voters.quorum(weight().unwrap_or(0))
+        self.held.contains(&one.commit.blob) && self.is_held_by_quorum(ctx, one)
+    }
+
+    fn is_held_by_quorum(&self, ctx: &Context, one: &Contribution) -> bool {
+        let index = ctx.topology.index_of(&one.member);
+        let weight = index.and_then(|index| self.holder_weight.get(index));
+        ctx.voters.quorum(weight.copied().unwrap_or(0))
     }
 
     /// The contributions that this peer may propose: those that are available and were trained from the model with this
@@ -452,6 +454,12 @@ impl Contributions {
     /// Whether a contribution is available, or does not decode.
     fn has_arrived(&self, ctx: &Context, one: &Contribution) -> bool {
         self.bad.contains(&one.commit.blob) || self.is_available(ctx, one)
+    }
+
+    /// Whether this peer still fetches a contribution to the model with this root that more than 2/3 of the weight hold.
+    pub fn lacks_widely_held(&self, ctx: &Context, model_root: Hash) -> bool {
+        let mut lacking = self.commits.values().filter(|one| !self.is_settled(&one.commit.blob));
+        lacking.any(|one| one.commit.model_root == model_root && self.is_held_by_quorum(ctx, one))
     }
 
     /// Whether a living member has finished an update that a record could count soon, but not yet. Sums need the updates of most members.

@@ -8,12 +8,16 @@
 //!   So slower members have half as long again as most others needed. *Much* is more than liars can hold back (see
 //!   `Contributions::on_the_way`).
 //!
-//! Every peer applies this rule to what the heartbeats tell all of them. Records do not depend on time, so peers need not
+//! Past its deadline, a proposer waits only for contributions that more than 2/3 of the weight hold and it still fetches itself,
+//! and for at most half of `fetch_secs`.
+//!
+//! Every peer applies these rules to what the heartbeats tell all of them. Records do not depend on time, so peers need not
 //! get the same result: if a proposer waits much longer than the voters, the next view begins.
 //!
 //! **Limits.** A round waits up to eight times `collect_secs`, plus the time for its updates at 4 Mbit/s. Before
 //! probation, new keys can make every round wait that long. The rule against early proposals (no censorship, R12) can
-//! cost a view, because a member with over a third of the weight that restarts waits for its own deadline.
+//! cost a view, because a member with over a third of the weight that restarts waits for its own deadline. It also
+//! costs one if the proposer still lacks a contribution or sum that most voters have held for `omission_secs`.
 
 use crate::config::TimingConfig;
 use crate::types::*;

@@ -5,8 +5,8 @@
 //!
 //! Validators have fast lines, and decide a record before the members have its update, so members begin late. The deadline
 //! therefore adds the [`exchange_time`] on the planned line, which holds however fast all other members are. If members with a
-//! third of the batches are slower still, the deadline follows them. It does so only for up to [`MOST`] times `collect_secs`
-//! beyond that time, since cheats may have any share of the batches.
+//! third of the batches are slower still, the deadline stays ahead of them by half of their delay. It follows them only for up to
+//! [`MOST`] times `collect_secs` beyond that time, since cheats may have any share of the batches.
 
 use super::contributions::CHANCES;
 use super::peers::Peers;

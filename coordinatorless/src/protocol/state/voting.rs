@@ -45,7 +45,7 @@ impl State {
     }
 
     /// Proposes a record if it is this peer's turn. In view 0, waits until all expected contributions are available or
-    /// the deadline has passed (R10).
+    /// the deadline has passed, and then briefly for those that most voters hold (R10).
     pub(in crate::protocol) fn propose(&mut self) {
         self.move_deadline();
         let (Some(view), Some(model_root)) = (self.proposals.awaited_view(), self.ctx.model) else {
@@ -85,6 +85,13 @@ impl State {
                         return self.out.push(Effect::SetTimer(Timer::Collect, deadline));
                     }
                     None => return,
+                }
+            } else if self.ctx.rules().completes_proposals() && !self.ctx.is_sliced() {
+                // Rare shards spread first, so the last ones that a peer gets are those that most voters have long held.
+                // These would refuse a record without them (R12). The other half of `fetch_secs` is for the proposal's way.
+                let until = deadline + micros(self.ctx.settings.timing.fetch_secs) / 2;
+                if self.ctx.now < until && self.contributions.lacks_widely_held(&self.ctx, model_root) {
+                    return self.out.push(Effect::SetTimer(Timer::Collect, until));
                 }
             }
         }

@@ -1,6 +1,7 @@
 //! Members pass contributions on, so that every line carries its share.
 
 use super::*;
+use crate::types::View;
 
 #[track_caller]
 fn usage(conditions: &Conditions, scenario: &Scenario) -> LineUsage {
@@ -64,6 +65,31 @@ fn neighbours_that_offer_and_never_serve_cost_little() {
     assert_eq!(usage.counted_share, 0.75);
     // A round waits half as long again for the liars' own contributions.
     assert!(usage.round_secs < 1.7 * ideal, "{usage:?}, {ideal} s");
+}
+
+#[test]
+fn a_proposer_with_a_slow_line_fetches_what_most_voters_hold_and_keeps_its_view() {
+    const SLOW_PROPOSERS: &str = "
+        peers = 7
+        rounds = 4
+        limit_secs = 4000
+        batch_secs = 1.0
+        lines = { up_mbit = 20, down_mbit = 50, rates = [0.3, 0.3], contribution_bytes = 2_000_000, apply_secs = 0.0 }
+        timing = { train_secs = 4, collect_secs = 6, fetch_secs = 15 }
+        membership = { round_batches = 8192 }";
+    let lost_views = |(conditions, mut scenario): (Conditions, Scenario)| -> View {
+        let mut lost = 0;
+        for seed in 1..=8 {
+            scenario.seed = seed;
+            let Measured { report, records, .. } = measure(&conditions, &scenario);
+            assert!(report.ok, "{:#?}", report.violations);
+            lost += records.iter().map(|one| one.certificate.slot.view).sum::<View>();
+        }
+        lost
+    };
+    assert_eq!(lost_views(read(SLOW_PROPOSERS)), 0);
+    // Proposers of protocol 19 do not wait, which shows that these lines need the rule.
+    assert!(lost_views(read_under(19, SLOW_PROPOSERS)) > 0);
 }
 
 #[test]
