@@ -65,11 +65,11 @@ pub fn news(event: &Event) -> Option<String> {
         Event::Speed {
             member, gflops: None, ..
         } => format!(
-            "{} missed a speed test; its bonus for staying does not grow until it passes one",
+            "{} missed a speed test; in a run without validators, its bonus for staying does not grow until it passes one",
             member.short()
         ),
         Event::DoubleVote { member, round } => format!(
-            "{} voted twice in round {round}, as two processes with one key do; its votes do not count until new work has earned them again",
+            "{} voted twice in round {round}, as two processes with one key do; unless it is a validator, its votes do not count until new work has earned them again",
             member.short()
         ),
         Event::Slashed {
