@@ -5,8 +5,8 @@ use std::path::Path;
 use serde_json::Value;
 
 use crate::common::{
-    Running, ends_within, events, json, murmur, refused, run_file, said, status_says, stderr, until, up, wait,
-    wait_for_rounds,
+    Running, ends_within, events, interrupt, json, murmur, refused, run_file, said, status_says, stderr, until, up,
+    wait, wait_for_rounds,
 };
 
 const RUN: &str = "
@@ -51,6 +51,8 @@ fn four_validators_survive_one_crash_wait_after_two_and_pay_the_strangers() {
     let a = up(home, "a", &["new", "run.toml", "--set", "validators=self"]);
     wait(home, "a", &["round>=1"]);
     let (pass, ticket) = (must(home, "invite --seats 3 --dir a"), must(home, "ticket --dir a"));
+    let effect = stderr(&murmur(home, &["invite", "--dir", "a"]));
+    assert!(effect.contains("its holders skip the entry test."), "{effect}");
     let [b, c, d] = ["b", "c", "d"].map(|name| up(home, name, &["join", &pass]));
     let [x, y] = ["x", "y"].map(|name| up(home, name, &["join", &ticket]));
     for name in ["b", "c", "d", "x", "y"] {
@@ -81,6 +83,8 @@ fn four_validators_survive_one_crash_wait_after_two_and_pay_the_strangers() {
         status_says(home, "b", &["survives 1 of its 4"])
     });
     refused(home, &["rest", "2h", "--dir", "b"], 2, &["is a validator"]);
+    let advice = must(home, "resign --dir x");
+    assert!(advice.ends_with("Stop the peer with Ctrl-C."), "{advice}");
     until(
         home,
         "only a member without a vote is told that it may stop",
@@ -127,8 +131,14 @@ fn four_validators_survive_one_crash_wait_after_two_and_pay_the_strangers() {
     );
     assert_eq!(status(home, "a")["round"], halted);
 
-    let [c, d] = ["c", "d"].map(|name| up(home, name, &["join"]));
+    let [c, mut d] = ["c", "d"].map(|name| up(home, name, &["join"]));
     wait_for_rounds(home, "d", 3);
+    interrupt(&d);
+    assert_eq!(ends_within(&mut d.0, 90), Some(0), "{}", said(home, "d"));
+    let told = said(home, "d");
+    assert!(told.contains("the run survives one fault fewer"), "{told}");
+    let d = up(home, "d", &["join"]);
+    wait_for_rounds(home, "d", 2);
     amend(home, "end_tokens=1", &["b", "c"]);
     let peers: [(&str, Running); 6] = [("a", a), ("b", b), ("c", c), ("d", d), ("x", x), ("y", y)];
     for (name, mut peer) in peers {
