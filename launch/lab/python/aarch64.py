@@ -12,9 +12,7 @@ if the peers disagree. It shows nothing about speed, nor about the sandbox, sinc
 import argparse
 import json
 import os
-import signal
 import sys
-import time
 from pathlib import Path
 from typing import Any
 
@@ -76,19 +74,14 @@ def train_together(swarm: Swarm, native: list[str], emulated: list[str]) -> list
         return [[audit for audit in found if audit[role] == founder] for role in ("auditor", "member")]
 
     def is_done() -> bool:
-        # A round does not wait for a member that has fallen behind. So the founder runs only between these looks, which
-        # makes it about as slow as the emulated peer.
-        swarm.processes[FOUNDER].send_signal(signal.SIGSTOP)
-        time.sleep(0.5)
         found = audits()
-        swarm.processes[FOUNDER].send_signal(signal.SIGCONT)
         return all(len(own) >= AUDITS for own in found) or any(one["verdict"] != "match" for one in sum(found, []))
 
-    peer(FOUNDER, *native, "new", "run.toml", "--unsafe-economics")
-    ticket = swarm.ticket(FOUNDER, PATIENCE_SECS)
+    # The emulated peer could never catch up. If both begin together, it has votes, and so each round waits for it.
+    peer(FOUNDER, *native, "new", "run.toml", "--unsafe-economics", "--wait-for", "2")
+    peer(JOINER, *emulated, "join", swarm.ticket(FOUNDER, PATIENCE_SECS))
     swarm.until("the first round", PATIENCE_SECS, lambda: swarm.rounds(FOUNDER))
-    peer(JOINER, *emulated, "join", ticket)
-    swarm.until(f"{AUDITS} audits by each peer", PATIENCE_SECS, is_done, pause=0.015)
+    swarm.until(f"{AUDITS} audits by each peer", PATIENCE_SECS, is_done, pause=0.5)
     return audits()
 
 
