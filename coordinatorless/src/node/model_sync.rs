@@ -194,7 +194,7 @@ impl ModelSync {
             return self.load(context, (branch, round));
         }
         tracing::warn!(
-            "the model after round {round} does not follow from the records, and most voters were away then. This peer does not adopt it, and does not train. Tell the other members"
+            "the model after round {round} does not follow from the records, and most electors were away then. This peer does not adopt it, and does not train. Tell the other members"
         );
         self.fetch(context, (branch, trusted_round(context, round)), REFUSAL_PAUSE)
     }

@@ -74,10 +74,10 @@ impl Shutdown {
         self.is_waiting = is_needed && since > LEAVE_DELAY && since <= limit;
         match (was_waiting, self.is_waiting) {
             (false, true) => Some(format!(
-                "waiting until the other members have taken over this peer's votes, because payouts would stop without them; this takes at most {secs} s"
+                "waiting until the other members have taken over this peer's signing power, because payouts would stop without it; this takes at most {secs} s"
             )),
             (true, false) if is_needed => Some(format!(
-                "the other members have not taken over this peer's votes within {secs} s, so payouts may pause; start this peer again to resume them"
+                "the other members have not taken over this peer's signing power within {secs} s, so payouts may pause; start this peer again to resume them"
             )),
             _ => None,
         }

@@ -54,7 +54,7 @@ pub(in crate::node) fn sample(context: &Context, run: RunId, sampling: Sampling)
         let member = sampling.member.short();
         match &tasks {
             Some(tasks) => tracing::info!(
-                "{member} has worked while most voters were away, so this peer replays {} of those rounds",
+                "{member} has worked while most electors were away, so this peer replays {} of those rounds",
                 tasks.len()
             ),
             None => tracing::warn!("this peer lacks the records for a late audit of {member}, and tries again later"),

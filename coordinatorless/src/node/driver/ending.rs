@@ -53,8 +53,7 @@ impl Driver {
             )));
         }
         if is_due && self.state.deserts_signers() {
-            let text =
-                "the other members have too few votes to sign payouts without this peer; start it again to resume them";
+            let text = "the other members have too little signing power for payouts without this peer; start it again to resume them";
             self.notice(Notice::Warning(text.to_owned()));
         }
         if is_due && !finished {

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use coordinatorless::chain::ChainState;
 use coordinatorless::config::{QuorumLoss, RunConfig};
-use coordinatorless::internal::Validators;
+use coordinatorless::internal::{Deciders, Validators};
 use coordinatorless::names::Names;
 use coordinatorless::node::NodeStatus;
 use coordinatorless::types::PeerId;
@@ -18,12 +18,14 @@ use super::conditions::{Condition, Kind};
 /// A message names at most this many members.
 const NAMED: usize = 3;
 
-/// Some of a run's voters, the heaviest first.
+/// Some of a run's voters or electors, the heaviest first.
 struct Voters {
     ids: Vec<PeerId>,
     weight: u64,
     /// The weight of all voters.
     total: u64,
+    /// The manual's name for that weight: voters have votes, and electors weight.
+    quantity: &'static str,
 }
 
 impl Voters {
@@ -34,7 +36,16 @@ impl Voters {
             ids: meant.iter().map(|(id, _)| *id).collect(),
             weight: meant.iter().map(|(_, weight)| weight).sum(),
             total: weights.iter().map(|(_, weight)| weight).sum(),
+            quantity: "votes",
         }
+    }
+
+    fn of_deciders(chain: &ChainState, config: &RunConfig, is_meant: impl Fn(&PeerId) -> bool) -> Self {
+        let mut meant = Self::of(&chain.electorate(config), is_meant);
+        if let Deciders::Electors(_) = chain.deciders() {
+            meant.quantity = "weight";
+        }
+        meant
     }
 
     fn hold_half(&self) -> bool {
@@ -53,7 +64,7 @@ impl Voters {
             words.push(count((self.ids.len() - NAMED) as u64, "further member"));
         }
         let percent = 100.0 * self.weight as f64 / self.total as f64;
-        format!("{}, with {percent:.0}% of the votes", words.join(" and "))
+        format!("{}, with {percent:.0}% of the {}", words.join(" and "), self.quantity)
     }
 }
 
@@ -171,19 +182,19 @@ pub fn doubt(node: &NodeStatus, dir: &Path) -> Option<Condition> {
 
 /// Names the absent members whose ballots count in a pause, if there are any.
 pub fn absent_in_pause(node: &NodeStatus, config: &RunConfig, dir: &Path) -> Option<String> {
-    let absent = Voters::of(&node.chain.electorate(config), |id| !node.alive.contains(id));
+    let absent = Voters::of_deciders(&node.chain, config, |id| !node.alive.contains(id));
     let advice = match 3 * absent.weight >= absent.total {
-        true => " A proposal needs some of these votes, so ask them to start their peers.",
+        true => " A proposal needs some of their ballots, so ask them to start their peers.",
         false => "",
     };
-    (absent.weight > 0).then(|| format!("These voters are absent: {}.{advice}", absent.in_words(dir)))
+    (absent.weight > 0).then(|| format!("These members are absent: {}.{advice}", absent.in_words(dir)))
 }
 
 /// Names the absent members for which the run's end waits, as the end of a sentence.
 pub fn absent_at_end(node: &NodeStatus, config: &RunConfig, dir: &Path) -> String {
     let awaited = node.chain.awaited_electors(config);
     let is_awaited = |id: &PeerId| awaited.contains(id) && !node.alive.contains(id);
-    let absent = Voters::of(&node.chain.electorate(config), is_awaited);
+    let absent = Voters::of_deciders(&node.chain, config, is_awaited);
     match absent.weight {
         0 => String::new(),
         _ => format!(

@@ -206,7 +206,7 @@ fn number_in(word: &Word) -> u128 {
 fn obstacle(plan: &Plan, funds: &Funds, is_shared: bool, wait: u128) -> Option<String> {
     if let Some(weak) = plan.weak {
         return Some(format!(
-            "at most two thirds of the votes have signed the statement of round {}, so the contract accepts it only a week after the one before it; run this command again in {}",
+            "members with at most two thirds of the signing power have signed the statement of round {}, so the contract accepts it only a week after the one before it; run this command again in {}",
             weak.statement.round,
             count(wait.div_ceil(3600), "hour")
         ));
