@@ -18,7 +18,7 @@ use super::state::ChainState;
 use super::steering::amendments::Amendment;
 use crate::chain::validators::Validators;
 use crate::config::{RunConfig, TypedSettings};
-use crate::types::PeerId;
+use crate::types::{PeerId, Round};
 
 /// The members that decide after one state of the chain.
 #[derive(Clone, Copy)]
@@ -142,6 +142,17 @@ impl Deciders<'_> {
                 let is_asked = statements.voters.iter().any(|signer| signer.member == *leaver);
                 statements.has_signed(leaver) || !is_asked
             }
+        }
+    }
+}
+
+/// Whose word earns a bounty (R47).
+impl Deciders<'_> {
+    /// Whether an ordinary audit of this work is paid. Without a witness, a lone member could earn by vouching for its further keys.
+    pub fn pay_audits_of(self, member: &PeerId, round: Round) -> bool {
+        match self {
+            Self::Present(_) | Self::Validators(_) => true,
+            Self::Electors(chain) => !chain.unwitnessed().may_audit(member, round),
         }
     }
 }

@@ -4,6 +4,8 @@
 use std::path::Path;
 use std::process::Stdio;
 
+use serde_json::Value;
+
 use crate::common::{
     self, decided, ends_within, events, interrupt, json, murmur, said, status_says, until, up, wait, wait_for_rounds,
 };
@@ -103,6 +105,54 @@ fn work_that_a_member_does_alone_is_paid_after_a_late_audit() {
     assert!(final_points() < earned - 50);
     let _friends = come();
     until(home, "the pay of the night", 150, || final_points() >= earned);
+}
+
+#[test]
+fn a_members_history_names_the_audits_that_earn_nothing_without_a_witness() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    common::run_file(home, "night", RUN);
+    let new = "new run.toml --unsafe-economics --set=absence_secs=3d --set=verification.audit_permille=1000";
+    let new: Vec<&str> = new.split(' ').collect();
+    let mut founder = up(home, "founder", &new);
+    // With this lead, the founder keeps more than two thirds of the weight.
+    wait(home, "founder", &["round>=160"]);
+    let _night_shift = ["a", "b"].map(|name| up(home, name, &["join", &ticket(home, "founder")]));
+    let id = |name| events(home, name, "started")[0]["peer"].as_str().unwrap().to_owned();
+    for name in ["a", "b"] {
+        wait(home, name, &["members>=3"]);
+        let is_witnessed = |audit: &Value| audit["auditor"] == id("founder") && audit["member"] == id(name);
+        until(home, "an audit by the founder", 90, || {
+            events(home, "founder", "audit").iter().any(is_witnessed)
+        });
+    }
+    interrupt(&founder);
+    assert_eq!(ends_within(&mut founder.0, 90), Some(0), "{}", said(home, "founder"));
+
+    let show = |name, format: &[&str]| {
+        let member = id(name);
+        murmur(
+            home,
+            &[&["ledger", "show", "--dir", "a", "--member", &member], format].concat(),
+        )
+    };
+    let unpaid = |name| {
+        let history = json(&show(name, &["--json"]));
+        history["unwitnessed_audits"].as_array().unwrap().clone()
+    };
+    until(home, "an audit without a witness", 90, || !unpaid("a").is_empty());
+    let (audits, rounds) = (unpaid("a"), events(home, "a", "round_decided"));
+    for audit in audits {
+        let round = rounds.iter().find(|one| one["round"] == audit["round"]).unwrap();
+        let contributors = round["contributors"].as_array().unwrap();
+        assert!(!contributors.contains(&id("founder").into()), "{round}");
+        assert_eq!(audit["member"], id("b"));
+    }
+    let text = |name| String::from_utf8(show(name, &[]).stdout).unwrap();
+    assert!(text("a").contains("online to witness the work"), "{}", text("a"));
+    let witness = text("founder");
+    assert!(witness.contains(" of other members"), "{witness}");
+    assert!(unpaid("founder").is_empty(), "{witness}");
 }
 
 #[test]

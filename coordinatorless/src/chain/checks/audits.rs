@@ -369,8 +369,7 @@ fn apply_verdict(state: &mut ChainState, config: &RunConfig, signed: &SignedVerd
     // A match pays its auditor, unless there is a dispute over the member's round.
     let matches = is_audit && verdict.finding == Finding::Match && state.dispute(verdict).is_none();
     if let Some(claim) = claim.filter(|_| matches && !is_published) {
-        // A lone member could otherwise invent work under further keys, and earn by vouching for it.
-        if !state.unwitnessed().may_audit(&member, round) {
+        if state.deciders().pay_audits_of(&member, round) {
             state.ledger.bounty_by(state.pay(config), auditor, now, claim.tokens);
         }
         state.count_match(config, signed, scope);
@@ -432,7 +431,7 @@ fn resolve_disputes(state: &mut ChainState, config: &RunConfig, now: Round, noti
         }
         let is_banned = |one: &Member| one.status == MemberStatus::Banned;
         let is_right = outcome == open.finding && open.required_replay();
-        let is_trusted = of_voters.is_some() || !state.unwitnessed().may_audit(&member, round);
+        let is_trusted = of_voters.is_some() || state.deciders().pay_audits_of(&member, round);
         if is_right && is_trusted && !state.member(&open.accuser).is_some_and(is_banned) {
             state
                 .ledger

@@ -579,9 +579,11 @@ fn show_member(dir: &PeerDir, digits: &str, json: bool) -> Result<()> {
     let (balance, vested) = (account.provisional_points() + account.vested, account.final_points());
     if json {
         let lines: Vec<Value> = history.lines.iter().map(Line::to_json).collect();
+        let audited_work = |(member, round): &(PeerId, Round)| json!({"member": member, "round": round});
+        let unwitnessed_audits: Vec<Value> = history.unwitnessed_audits.iter().map(audited_work).collect();
         return print_json(&json!({
             "round": round, "id": id, "address": account.address, "lines": lines, "points": points(balance), "final": points(vested),
-            "carried": carried.points_of(&id),
+            "carried": carried.points_of(&id), "unwitnessed_audits": unwitnessed_audits,
         }));
     }
     let name = NameColumn::new(&Names::read(dir.path()), [id]).cell(&id);

@@ -8,7 +8,7 @@ use coordinatorless::chain::members::MemberStatus;
 use coordinatorless::config::RunConfig;
 use coordinatorless::internal::Validators;
 use coordinatorless::notice::Notice;
-use coordinatorless::types::{Finding, PeerId, Round};
+use coordinatorless::types::{Finding, PeerId, Round, SignedVerdict};
 use serde_json::{Value, json};
 
 use crate::output::count;
@@ -19,6 +19,8 @@ pub enum Cause {
     Training,
     /// Audits of other members' work.
     Audits,
+    /// Ordinary audits of work that awaits a late audit. They earn nothing.
+    UnwitnessedAudits,
     /// Points became final.
     Vesting,
     /// Anything else, in words.
@@ -31,7 +33,7 @@ pub struct Line {
     from: Round,
     to: Round,
     cause: Cause,
-    /// Number of tokens for [`Cause::Training`], number of audits for [`Cause::Audits`], else 0.
+    /// Number of tokens for [`Cause::Training`], number of audits for both kinds of audit, else 0.
     amount: u64,
     /// Points earned or, if negative, lost. For [`Cause::Vesting`], the points that became final.
     points: i128,
@@ -76,6 +78,11 @@ impl fmt::Display for Line {
         match &self.cause {
             Cause::Training => write!(f, "{points} for training on {}", count(self.amount, "token")),
             Cause::Audits => write!(f, "{points} for {} of other members", count(self.amount, "audit")),
+            Cause::UnwitnessedAudits => write!(
+                f,
+                "no points for {} while too few electors were online to witness the work",
+                count(self.amount, "ordinary audit")
+            ),
             Cause::Vesting => write!(f, "{points} became final"),
             Cause::Event(what) => match self.points {
                 0 => f.write_str(what),
@@ -92,6 +99,8 @@ pub struct History {
     /// Whether the member was a validator before the last added record.
     is_validator: bool,
     pub lines: Vec<Line>,
+    /// The author and the round of the work in each audit of [`Cause::UnwitnessedAudits`].
+    pub unwitnessed_audits: Vec<(PeerId, Round)>,
 }
 
 impl History {
@@ -100,6 +109,7 @@ impl History {
             member,
             is_validator: false,
             lines: Vec::new(),
+            unwitnessed_audits: Vec::new(),
         }
     }
 
@@ -151,6 +161,7 @@ impl History {
         };
         let ledgers = [&before.ledger, &after.ledger];
         self.add_points(before.pay(config), round, ledgers, notices, unchecked);
+        self.add_unwitnessed_audits(before, round, notices);
         let is_told = notices
             .iter()
             .filter_map(|one| event(one, self.is_validator))
@@ -158,6 +169,20 @@ impl History {
         if before.is_active(&id) && !after.is_active(&id) && !is_told {
             let cut_off = "was cut off; the others went on without it, on a new branch";
             self.add(round, Cause::Event(cut_off.to_owned()), 0, 0);
+        }
+    }
+
+    /// Adds the member's matches in the record of `round` that earn nothing because the work awaits a late audit.
+    fn add_unwitnessed_audits(&mut self, before: &ChainState, round: Round, notices: &[Notice]) {
+        for notice in notices {
+            let Notice::Audit(SignedVerdict { auditor, verdict, .. }) = notice else {
+                continue;
+            };
+            let is_own_match = *auditor == self.member && verdict.draw == 0 && verdict.finding == Finding::Match;
+            if is_own_match && !before.deciders().pay_audits_of(&verdict.member, verdict.slot.round) {
+                self.unwitnessed_audits.push((verdict.member, verdict.slot.round));
+                self.add(round, Cause::UnwitnessedAudits, 1, 0);
+            }
         }
     }
 
