@@ -5,7 +5,7 @@ import unittest
 from pathlib import Path
 
 from rehearsal import tables
-from rehearsal.judge import Account, claims_to_train, judge_pay
+from rehearsal.judge import Account, claims_to_train, judge_pay, payable_replays
 from rehearsal.story import Act, draw
 
 PROGRAM = Path(os.environ["MURMUR_BINARY"])
@@ -66,6 +66,11 @@ class Judge(unittest.TestCase):
         self.assertEqual(problems(54, excused=3), "")
         self.assertIn('ada said "your work counts"', problems(54))
 
+    def test_a_slow_member_may_gain_the_share_of_one_missing_round_but_not_of_two(self) -> None:
+        slow = Account("ada", 50, 50, 0, 1, 50)
+        self.assertEqual(judge_pay([slow, Account("ben", 45, 0, 0, 3, 42)])[0], [])
+        self.assertIn("ada has 56.2%", judge_pay([slow, Account("ben", 45, 0, 0, 3, 39)])[0][0])
+
     def test_shares_must_match_even_without_a_promise(self) -> None:
         self.assertIn("ada has 40.0% of the final points for 50.0% of the work", problems(40, promised=0))
         self.assertIn("ada has 60.0%", problems(90))
@@ -73,6 +78,10 @@ class Judge(unittest.TestCase):
     def test_a_loss_that_all_share_still_breaks_the_promise(self) -> None:
         self.assertIn("at least 30 steps", problems(30, others=30))
         self.assertIn("pays 0 points", problems(0, others=0))
+
+    def test_only_the_ordinary_audit_of_work_without_a_witness_is_worth_nothing(self) -> None:
+        replays = [("noon", "1f", "3", "7"), ("noon", "2e", "3", "7"), ("noon", "1f", "3", "8"), ("dusk", "1f", "3", "7")]
+        self.assertEqual(payable_replays(replays, [{"member": "1f00", "round": 7}]), replays[1:])
 
     def test_a_peer_that_names_a_wait_does_not_claim_to_train(self) -> None:
         self.assertTrue(claims_to_train("Healthy: 2 of 2 other members answer, and your work counts."))

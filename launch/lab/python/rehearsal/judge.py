@@ -2,7 +2,7 @@
 
 Work is counted in steps, and a step is usually worth one point. A computer's work is what its own terminal shows: the steps of
 the rounds that it finished, and those that it replayed as an auditor. Entry tests are no work. The multiplier for long
-membership adds less than 0.3% in a run this short.
+membership adds less than 0.3% in a run this short. By rule R47, an ordinary audit of work without a witness earns nothing.
 """
 
 import hashlib
@@ -22,6 +22,10 @@ ANSWER_SECS = 5.5
 PROMISE = re.compile(r"(our|peer's) work counts")
 STEP = re.compile(r"^(\S+)Z +DEBUG (?:.*?\}: )?trained round=(\d+) step=(\d+)", re.MULTILINE)
 REPLAY = re.compile(r"^(\S+)Z +INFO (?:.*?\}: )?peer (\w+) claimed (\d+) steps? in round (\d+)", re.MULTILINE)
+# The groups of REPLAY: the time, the audited member, its steps, and the round.
+Replay = tuple[str, str, str, str]
+# Each member's ordinary audits of work without a witness, by its id.
+Unwitnessed = dict[str, list[Json]]
 
 
 @dataclass(frozen=True)
@@ -41,6 +45,9 @@ class Account:
     def due(self) -> float:
         """Returns the pay that is nearest to the real one, and still fair."""
         return min(max(self.paid, self.work - self.excused), self.work)
+
+    def tolerance(self) -> float:
+        return max(TOLERANCE * self.due(), self.round) + 1e-9
 
 
 def claims_to_train(health: str) -> bool:
@@ -112,12 +119,28 @@ def is_about(verdict: Json, member: str, number: str) -> bool:
     return bool(verdict["round"] == int(number) and verdict["member"].startswith(member))
 
 
-def audits(computer: Computer, others: list[Computer]) -> tuple[float, float]:
+def unwitnessed_audits(reader: Computer) -> Unwitnessed:
+    """Reads the audits that R47 does not pay from the records of `reader`. Older programs list none."""
+    members = [row["id"] for row in reader.report("ledger", "show")["members"]]
+    return {one: reader.report("ledger", "show", "--member", one).get("unwitnessed_audits", []) for one in members}
+
+
+def payable_replays(replays: list[Replay], unwitnessed: list[Json]) -> list[Replay]:
+    """Leaves out one replay for each of these audits. A second replay of that round, as in a late audit, stays."""
+    payable = list(replays)
+    for audit in unwitnessed:
+        if replay := next((one for one in payable if is_about(audit, one[1], one[3])), None):
+            payable.remove(replay)
+    return payable
+
+
+def audits(computer: Computer, others: list[Computer], unwitnessed: Unwitnessed) -> tuple[float, float]:
     """Returns the worth of all audits of a computer, and of those that a break or a regroup has interrupted.
 
     An auditor must hold its verdict back for half of `verdict_rounds`, so an audit is in progress for that long.
     A crash of the audited member interrupts it too, because that member signs the proof of the replay.
     So does its sign-off, but only if the replay outlasts the time for which the member waits for it.
+    A late audit gets no receipt either once an ordinary audit has published that round's trace.
     """
     bounty = setting(computer, "audit_bounty_permille") / 1000
     held_rounds = setting(computer, "verdict_rounds") // 2 + 1
@@ -125,14 +148,18 @@ def audits(computer: Computer, others: list[Computer]) -> tuple[float, float]:
     verdicts = [event for event in everybodys if event["auditor"] == computer.id()]
     breaks = sorted([at for at, _ in computer.departures] + [event["t"] for event in computer.logged("regrouped")])
     worth = in_progress = 0.0
-    for stamp, member, steps, number in REPLAY.findall(computer.terminal()):
+    published = [audit for own in unwitnessed.values() for audit in own]
+    replays = payable_replays(REPLAY.findall(computer.terminal()), unwitnessed.get(computer.id(), []))
+    for stamp, member, steps, number in replays:
         worth += bounty * int(steps)
         broken_at = next((at for at in breaks if at > unix_time(stamp) - SIGN_OFF_SECS), None)
         own = [one for one in verdicts if is_about(one, member, number)]
         audited = [other for other in others if other.id().startswith(member)]
         crashes = crashes_of(audited)
         gone = [at for other in audited for at, _ in other.departures if at + ANSWER_SECS < unix_time(stamp)]
-        if any(at < unix_time(stamp) + 1 and last_round(computer, at) + 1 >= int(number) for at in crashes):
+        if any(is_about(one, member, number) for one in published):
+            in_progress += bounty * int(steps)
+        elif any(at < unix_time(stamp) + 1 and last_round(computer, at) + 1 >= int(number) for at in crashes):
             # A replay in a dispute over the crashed member's silence is counted, but not paid.
             is_disputed = any(is_about(one, member, number) and one["verdict"] != "match" for one in everybodys)
             in_progress += bounty * int(steps) * (is_disputed or not own)
@@ -155,8 +182,8 @@ def unpaid(computer: Computer) -> list[str]:
     return missed
 
 
-def account(computer: Computer, paid: int, members: list[Computer]) -> Account:
-    rounds, (audited, in_progress) = finished_rounds(computer), audits(computer, members)
+def account(computer: Computer, paid: int, members: list[Computer], unwitnessed: Unwitnessed) -> Account:
+    rounds, (audited, in_progress) = finished_rounds(computer), audits(computer, members, unwitnessed)
 
     def is_promised(at: float) -> bool:
         return bool(PROMISE.search(next((text for since, text in reversed(computer.said) if since <= at), "")))
@@ -177,10 +204,12 @@ def judge_pay(accounts: list[Account]) -> tuple[list[str], float]:
     if not all_paid or not all_due:
         return [f"the run pays {all_paid} points for {all_due:g} steps"], 1.0
     problems, largest = [], 0.0
+    # The one round that each member may miss raises the others' shares, and can be worth several rounds of a slow one.
+    is_any_pay_wrong = any(abs(one.paid - one.due()) > one.tolerance() for one in accounts)
     for one in accounts:
         share, fair = one.paid / all_paid, one.due() / all_due
         largest = max(largest, abs(share - fair))
-        if abs(share - fair) * all_due > max(TOLERANCE * one.due(), one.round) + 1e-9:
+        if is_any_pay_wrong and abs(share - fair) * all_due > one.tolerance():
             problems.append(f"{one.name} has {share:.1%} of the final points for {fair:.1%} of the work")
         # Lost work is first taken from the part that the peer has not promised.
         broken = one.due() - one.paid - (one.work - one.promised)
@@ -189,11 +218,12 @@ def judge_pay(accounts: list[Account]) -> tuple[list[str], float]:
     return problems, largest
 
 
-def judge_cheat(cheat: Computer, paid: int, honest: list[Computer]) -> list[str]:
+def judge_cheat(cheat: Computer, paid: int, honest: list[Computer], unwitnessed: Unwitnessed) -> list[str]:
     """False work may be paid only by the luck of a late audit: honest members have drawn a sample, and it has missed that work."""
     rounds = finished_rounds(cheat)
     false_rounds = {one.round for one in rounds if cheat.has_cheated_at(one.at)}
-    true_work = sum(one.steps for one in rounds if one.round not in false_rounds) + audits(cheat, honest)[0]
+    audited, _ = audits(cheat, honest, unwitnessed)
+    true_work = sum(one.steps for one in rounds if one.round not in false_rounds) + audited
     if paid <= true_work + 1:
         return []
     replays = [replay for computer in honest for replay in REPLAY.findall(computer.terminal())]
@@ -221,11 +251,11 @@ def judge(computers: list[Computer], steps_per_point: int = 1) -> tuple[list[str
     if not (finished := [computer for computer in honest if computer.has_finished()]):
         raise Failure("no peer has seen the end of the run")
     payouts = {one.name: {row["id"]: row["points"] for row in one.report("payout")["members"]} for one in finished}
-    points = payouts[finished[0].name]
-    accounts = [account(one, steps_per_point * points.get(one.id(), 0), joined) for one in honest]
+    points, unwitnessed = payouts[finished[0].name], unwitnessed_audits(finished[0])
+    accounts = [account(one, steps_per_point * points.get(one.id(), 0), joined, unwitnessed) for one in honest]
     problems, deviation = judge_pay(accounts)
     for cheat in (computer for computer in joined if computer.cheated_from):
-        problems += judge_cheat(cheat, steps_per_point * points.get(cheat.id(), 0), honest)
+        problems += judge_cheat(cheat, steps_per_point * points.get(cheat.id(), 0), honest, unwitnessed)
     problems += differences("payouts", {name: sorted(payout.values()) for name, payout in payouts.items()})
     problems += differences("models", {computer.name: model_of(computer) for computer in honest})
     return problems, accounts, deviation
