@@ -19,6 +19,8 @@ IDLE_SECS = 60
 ENDING_SECS = 600
 # The reason of the amendments for which no other user votes.
 TAKEOVER = "takeover"
+# The advice of a peer that needs stopped peers. It gives the second one if it does not know yet that training is complete.
+ASKS_FOR_OTHERS = re.compile("Ask one of them to start its peer again|to start theirs")
 
 
 class Play:
@@ -216,7 +218,7 @@ class Play:
 
     def help_latecomers(self) -> None:
         """Starts the peers that have stopped at an unsigned end, if a returning member's peer asks for that."""
-        if any("Ask one of them to start its peer again" in one.health() for one in self.present()):
+        if any(ASKS_FOR_OTHERS.search(one.health()) for one in self.present()):
             for computer in (one for one in self.computers if one.awaits_members() and one.absence is None):
                 self.note(f"{computer.name} starts its peer again, because another member asks for it")
                 computer.start("join")
