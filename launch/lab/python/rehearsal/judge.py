@@ -19,6 +19,8 @@ TOLERANCE = 0.02
 SIGN_OFF_SECS = 3
 # A peer that signs off answers its auditors for at least so many seconds.
 ANSWER_SECS = 5.5
+# A peer that was away listens for the others' branch for at most so many seconds before it proposes a record.
+LISTENING_SECS = 30
 PROMISE = re.compile(r"(our|peer's) work counts")
 STEP = re.compile(r"^(\S+)Z +DEBUG (?:.*?\}: )?trained round=(\d+) step=(\d+)", re.MULTILINE)
 REPLAY = re.compile(r"^(\S+)Z +INFO (?:.*?\}: )?peer (\w+) claimed (\d+) steps? in round (\d+)", re.MULTILINE)
@@ -36,7 +38,7 @@ class Account:
     work: float
     # The part of the work during which the peer said that its work counts.
     promised: float
-    # The part of the work that was in progress at a crash, and so may be unpaid.
+    # The part of the work that a rule may leave unpaid, such as a round in progress at a crash.
     excused: float
     # The worth of the member's largest round.
     round: float
@@ -108,6 +110,18 @@ def lost_in_crashes(computer: Computer, rounds: list[Trained], crashes: list[flo
                 voided.remove(number)
                 steps += latest[number].steps
                 break
+    return steps
+
+
+def lost_while_listening(computer: Computer, rounds: list[Trained]) -> int:
+    """Returns the steps of the rounds that a peer has trained after a start, if its user sent it away while it still listened (R20)."""
+    starts = [event["t"] for event in computer.logged("started")]
+    decisions = [event["t"] for event in computer.logged("round_decided")]
+    steps = 0
+    for left, act in computer.departures:
+        began = max((at for at in starts if at < left), default=0.0)
+        if act not in CRASHES and left - began < LISTENING_SECS and not any(began < at < left for at in decisions):
+            steps += sum(one.steps for one in missed_rounds(computer, rounds) if began < one.at < left)
     return steps
 
 
@@ -192,7 +206,9 @@ def account(computer: Computer, paid: int, members: list[Computer], unwitnessed:
         name=computer.name,
         work=sum(one.steps for one in rounds) + audited,
         promised=sum(one.steps for one in rounds if is_promised(one.at)),
-        excused=lost_in_crashes(computer, rounds, crashes_of(members)) + in_progress,
+        excused=lost_in_crashes(computer, rounds, crashes_of(members))
+        + lost_while_listening(computer, rounds)
+        + in_progress,
         round=max((one.steps for one in rounds), default=0),
         paid=paid,
     )
