@@ -132,7 +132,11 @@ fn four_validators_survive_one_crash_wait_after_two_and_pay_the_strangers() {
     assert_eq!(status(home, "a")["round"], halted);
 
     let [c, mut d] = ["c", "d"].map(|name| up(home, name, &["join"]));
-    wait_for_rounds(home, "d", 3);
+    wait(home, "d", &[&format!("round>={}", halted.as_u64().unwrap() + 3)]);
+    until(home, "d hears all others", 60, || {
+        let members = status(home, "d")["members"].as_array().unwrap().clone();
+        members.iter().all(|one| one["state"] != "silent")
+    });
     interrupt(&d);
     assert_eq!(ends_within(&mut d.0, 90), Some(0), "{}", said(home, "d"));
     let told = said(home, "d");
