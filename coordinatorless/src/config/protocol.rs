@@ -120,6 +120,8 @@ switches! {
     delivers_updates since 20;
     /// At its deadline, a proposer still fetches the contributions that most voters hold (R10).
     completes_proposals since 20;
+    /// A waiting member does not follow a branch that the absent voters would discard (R20).
+    avoids_losing_branches since 20;
 }
 
 impl Rules {

@@ -7,6 +7,7 @@
 //!   then, and the others may have trained on, or even ended the run, before they went to rest.
 //! - **The missing voters have signed off**, and no record could take their votes. They will return with these votes.
 //! - **Only newcomers are left**, or a few strangers of an open run. A voter that returns would not take over their work.
+//!   If these go on all the same, a member that waits [does not follow them](Absence::expects_loss).
 //!
 //! A peer that was away also listens for some seconds before it proposes. If the others have gone on because they
 //! lacked its votes, it then continues their branch, instead of replacing it with a record of its own.
@@ -197,6 +198,20 @@ impl Absence {
         missing
     }
 
+    /// Whether this peer keeps waiting while these `members` go on, because the awaited voters would discard that branch even if
+    /// they returned one by one. The wait ends half an allowed absence after this peer's last counted work: the voters may be
+    /// gone for good, and this peer would then lapse on the branch.
+    pub fn expects_loss(&self, ctx: &Context, peers: &Peers, members: &[PeerId]) -> bool {
+        let voters = &ctx.voters;
+        let have_votes = members.iter().any(|id| voters.weight_of(id) > 0);
+        let would_discard = |id: &PeerId| !have_votes || voters.quorum(voters.weight_of(id));
+        let patience = ctx.allowed_absence() / 2;
+        ctx.rules().avoids_losing_branches()
+            && !are_known(ctx, members)
+            && self.awaited(ctx, peers, ctx.now).iter().any(would_discard)
+            && ctx.logbook.has_attended_within(patience, ctx.time_of_day())
+    }
+
     /// Whether this peer waits for voters that have signed off, or that may have done so during its own break.
     pub fn awaits_rest(&self, ctx: &Context, peers: &Peers, now: Micros) -> bool {
         let may_rest = |id: &PeerId| self.signed_off.contains_key(id) || ctx.chain.has_left(&ctx.me());
@@ -209,7 +224,8 @@ impl Absence {
         if !ctx.is_member(&ctx.me()) {
             return !self.is_cautious(ctx);
         }
-        !self.listens(ctx, peers) && (is_invited || self.awaited(ctx, peers, ctx.now).is_empty())
+        let accepts = is_invited && !self.expects_loss(ctx, peers, &peers.alive(ctx, ctx.now));
+        !self.listens(ctx, peers) && (accepts || self.awaited(ctx, peers, ctx.now).is_empty())
     }
 
     /// The size of the collection that grows with messages from other peers. The simulator checks that it stays bounded.

@@ -15,6 +15,8 @@ use crate::types::*;
 
 /// The shortest time between two requests for records to the same peer.
 const REQUEST_PAUSE: Micros = SECOND / 2;
+/// The further pause after records of a branch that this peer avoids. It may do so for days, and each answer can be large.
+const AVOIDED_PAUSE: Micros = 60 * SECOND;
 /// The most peers that each map of [`ChainSync`] holds. Strangers (peers that are not members) can fill a map, so a
 /// full map is emptied.
 const MAX_REMEMBERED: usize = 256;
@@ -48,6 +50,16 @@ pub(in crate::protocol) enum Located {
     Earlier,
     /// This peer already has all of the records. The last of them is the record of this round.
     Known(Round),
+}
+
+/// What this peer does with a record that continues its chain.
+pub(in crate::protocol) enum NextRecord {
+    /// It applies the record to this state.
+    Follows(Box<ChainState>),
+    /// The record begins a branch that this peer does not follow now.
+    Declined,
+    /// The record begins a branch on which this peer [expects to lose its work](Absence::expects_loss).
+    Avoided,
 }
 
 impl ChainSync {
@@ -159,6 +171,12 @@ impl ChainSync {
         self.find_fork_point(ctx, peer, out);
     }
 
+    /// Called if this peer avoids the branch of `peer`.
+    pub fn on_avoided(&mut self, ctx: &Context, peer: PeerId) {
+        self.asked.insert(peer, ctx.now + AVOIDED_PAUSE);
+        self.on_synced(&peer);
+    }
+
     /// Ends the search for the last record that this peer shares with `peer`. The next search begins at this peer's
     /// last record again.
     pub fn on_synced(&mut self, peer: &PeerId) {
@@ -200,15 +218,14 @@ fn state_after(ctx: &Context, round: Round) -> Option<Arc<ChainState>> {
     Some(state.fork.clone().unwrap_or_else(|| state.clone()))
 }
 
-/// Checks the certificate of a record that continues this peer's chain, and returns the state that the record is
-/// applied to. `None`: the record begins a branch that this peer does not follow.
+/// Decides whether this peer follows a record that continues its chain, and if so, checks its certificate.
 pub(in crate::protocol) fn check_next(
     ctx: &Context,
     peers: &Peers,
     absence: &Absence,
     base: &ChainState,
     decided: &CertifiedRecord,
-) -> Result<Option<ChainState>, String> {
+) -> Result<NextRecord, String> {
     let mine = ctx.chain.agreed.branch;
     // The proof of a regroup is not a part of the record, so others can leave it out. This peer must store it with the
     // first record of its branch.
@@ -219,16 +236,17 @@ pub(in crate::protocol) fn check_next(
     };
     // The first record of a branch always comes with the proof of its regroup, even if this peer is already on that
     // branch.
-    if share < CERTIFIED
-        && state.agreed.branch != mine
-        && !may_switch_to(ctx, peers, share)
-        && !absence.has_caused(ctx, peers, &state)
-    {
-        return Ok(None);
+    if share < CERTIFIED && state.agreed.branch != mine {
+        if absence.expects_loss(ctx, peers, &Vec::from_iter(state.active())) {
+            return Ok(NextRecord::Avoided);
+        }
+        if !may_switch_to(ctx, peers, share) && !absence.has_caused(ctx, peers, &state) {
+            return Ok(NextRecord::Declined);
+        }
     }
     check_certificate(&state, decided, ctx.scheme)?;
     ctx.check_clock(base, &decided.record, &decided.certificate.votes)?;
-    Ok(Some(state))
+    Ok(NextRecord::Follows(Box::new(state)))
 }
 
 /// Whether this peer may change to a branch that began with a regroup. `share` is the share of the voting weight that

@@ -118,6 +118,11 @@ impl Logbook {
         self.exclusion.map(|one| one.time).max(marked)
     }
 
+    /// Whether a mark proves that a record has counted this peer within the last `span`.
+    pub(crate) fn has_attended_within(&self, span: Micros, now: Micros) -> bool {
+        self.marks.last().is_some_and(|mark| mark.time.abs_diff(now) < span)
+    }
+
     /// Keeps a mark if the last one is old enough, or if the mark `is_needed`.
     pub(crate) fn add(&mut self, mark: Mark, absence: Micros, is_needed: bool) {
         let is_close = |last: &Mark| last.time.abs_diff(mark.time) < absence / MARKS_PER_ABSENCE;

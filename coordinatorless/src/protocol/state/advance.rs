@@ -10,7 +10,7 @@ use crate::chain::{ChainState, subject};
 use crate::notice::{Missed, Notice};
 use crate::protocol::branches::other_branches::Choice;
 use crate::protocol::branches::regroup::Regrouping;
-use crate::protocol::branches::sync::{self, Located};
+use crate::protocol::branches::sync::{self, Located, NextRecord};
 use crate::protocol::context::Topology;
 use crate::protocol::event::{Effect, Timer};
 use crate::protocol::round::deadline::Deadline;
@@ -319,8 +319,9 @@ impl State {
                 return; // the rules of these records are unknown here
             }
             let state = match sync::check_next(&self.ctx, &self.peers, &self.absence, &base, &decided) {
-                Ok(Some(state)) => state,
-                Ok(None) => return,
+                Ok(NextRecord::Follows(state)) => *state,
+                Ok(NextRecord::Declined) => return,
+                Ok(NextRecord::Avoided) => return self.sync.on_avoided(&self.ctx, from),
                 Err(reason) => {
                     self.note_refusal(&decided.record, &reason);
                     return self.out.reject(from, "record", reason);

@@ -70,18 +70,7 @@ fn assert_wait(bench: &mut Bench, peers: &[usize]) {
 /// Starts the peers that are down, and checks that all train again, and that none has given up its records.
 #[track_caller]
 fn assert_reunited(bench: &mut Bench) {
-    for peer in 0..bench.peers.len() {
-        if bench.peers[peer].state.is_none() {
-            bench.start(peer, true);
-        }
-    }
-    (0..bench.peers.len()).for_each(|peer| train(bench, peer, 2));
-    let mut notices = bench.peers.iter().flat_map(|peer| &peer.notices);
-    assert!(
-        !notices.any(|one| matches!(one, Notice::Switched { .. })),
-        "{}",
-        bench.tell()
-    );
+    assert!(losers_of_reunion(bench).is_empty(), "{}", bench.tell());
 }
 
 #[test]
@@ -129,6 +118,106 @@ fn a_user_can_let_a_waiting_peer_go_on() {
     change(&mut bench, 0, |state| state.going_on_alone(true));
     (0..2).for_each(|peer| train(&mut bench, peer, 2));
     assert_reunited(&mut bench);
+}
+
+/// The allowed absence of [`with_newcomers`], in seconds.
+const ALLOWED_ABSENCE: u64 = 2000;
+
+/// A run of four founders, and of newcomers on probation from peer 4 on, which have worked.
+fn with_newcomers(newcomers: usize, have_votes: bool) -> Bench {
+    let (scenario, mut config) = weighted(0, &vec![1; 4 + newcomers]);
+    let is_founder = |id: PeerId| (0..4).any(|at| scenario.keys(at).id() == id);
+    config.genesis.retain(|one| is_founder(one.id));
+    config.verification.audit_permille = 1;
+    config.membership.weight_delay = if have_votes { 1 } else { 1000 };
+    config.training = format!("steering.absence_secs = {ALLOWED_ABSENCE}").parse().unwrap();
+    let mut bench = Bench::of(scenario, config, SECOND / 2);
+    train(&mut bench, 4, 3);
+    let (id, chain) = (bench.peers[4].keys.id(), chain(&bench, 4));
+    assert!(chain.is_on_probation(&id));
+    assert_eq!(chain.voters().weight_of(&id) > 0, have_votes);
+    bench
+}
+
+/// The `leavers` sign off, and the other founders lose power. Then the last newcomer goes on alone.
+fn leave_newcomers_alone(bench: &mut Bench, leavers: &[usize]) {
+    for peer in leavers {
+        leave(bench, &[*peer]);
+        train(bench, 0, 1);
+    }
+    (0..4).for_each(|peer| bench.crash(peer));
+    let last = bench.peers.len() - 1;
+    change(bench, last, |state| state.going_on_alone(true));
+    train(bench, last, 3);
+}
+
+/// Starts the peers that are down, and checks that all train again. Returns those that have given up their records.
+#[track_caller]
+fn losers_of_reunion(bench: &mut Bench) -> Vec<usize> {
+    for peer in 0..bench.peers.len() {
+        if bench.peers[peer].state.is_none() {
+            bench.start(peer, true);
+        }
+    }
+    (0..bench.peers.len()).for_each(|peer| train(bench, peer, 2));
+    let has_switched = |peer: &usize| {
+        let mut notices = bench.peers[*peer].notices.iter();
+        notices.any(|one| matches!(one, Notice::Switched { .. }))
+    };
+    (0..bench.peers.len()).filter(has_switched).collect()
+}
+
+#[test]
+fn a_member_that_returns_keeps_off_a_branch_that_the_absent_voters_would_discard() {
+    // Either one founder inherits a quorum, or the newcomer has no votes.
+    for (has_votes, leavers) in [(true, &[1, 2, 3][..]), (false, &[1])] {
+        let mut bench = with_newcomers(1, has_votes);
+        leave_newcomers_alone(&mut bench, leavers);
+        bench.start(1, true);
+        assert_wait(&mut bench, &[1]);
+        assert_eq!(losers_of_reunion(&mut bench), [4], "{}", bench.tell());
+    }
+}
+
+#[test]
+fn members_that_return_one_by_one_follow_a_newcomer_with_votes() {
+    let mut bench = with_newcomers(1, true);
+    leave_newcomers_alone(&mut bench, &[1]);
+    for peer in [1, 0, 2, 3] {
+        bench.start(peer, true);
+        train(&mut bench, peer, 2);
+    }
+    assert_reunited(&mut bench);
+}
+
+#[test]
+fn a_waiting_member_follows_a_newcomer_at_its_users_word_or_before_it_would_lapse() {
+    for is_asked in [true, false] {
+        let mut bench = with_newcomers(1, true);
+        leave_newcomers_alone(&mut bench, &[1, 2, 3]);
+        bench.start(1, true);
+        assert_wait(&mut bench, &[1]);
+        if is_asked {
+            bench.crash(1);
+            bench.go_on_alone = true;
+            bench.start(1, true);
+        }
+        let (branch, limit) = (bench.branch(4), if is_asked { 100 } else { ALLOWED_ABSENCE / 2 });
+        assert!(
+            bench.until(limit, |bench| bench.branch(1) == branch),
+            "{}",
+            bench.tell()
+        );
+        train(&mut bench, 1, 2);
+    }
+}
+
+#[test]
+fn a_newcomer_begins_no_branch_with_another_one_that_goes_on_alone() {
+    let mut bench = with_newcomers(2, false);
+    leave_newcomers_alone(&mut bench, &[]);
+    assert_wait(&mut bench, &[4]);
+    assert_eq!(losers_of_reunion(&mut bench), [5], "{}", bench.tell());
 }
 
 #[test]

@@ -17,6 +17,7 @@ use crate::chain::{signatures, trace_proof};
 use crate::config::{PROTOCOL, RunConfig};
 use crate::notice::Notice;
 use crate::protocol::event::{Effect, EncodedUpdate, Event, Timer};
+use crate::protocol::logbook::Logbook;
 use crate::protocol::step::Input;
 use crate::protocol::{Setup, State};
 use crate::types::*;
@@ -28,6 +29,7 @@ pub struct Peer {
     pub wal: Vec<Vec<u8>>,
     pub records: Vec<Arc<CertifiedRecord>>,
     pub notices: Vec<Notice>,
+    logbook: Logbook,
     timers: BTreeMap<Timer, Micros>,
     blobs: BTreeSet<Hash>,
     life: u32,
@@ -104,6 +106,7 @@ impl Bench {
             wal: Vec::new(),
             records: Vec::new(),
             notices: Vec::new(),
+            logbook: Logbook::default(),
             timers: BTreeMap::new(),
             blobs: BTreeSet::new(),
             life: 0,
@@ -163,6 +166,7 @@ impl Bench {
             last_round: None,
             cache: None,
         })
+        .with_logbook(peer.logbook.clone())
         .going_on_alone(self.go_on_alone);
         let effects = state.start(self.now);
         peer.state = Some(state);
@@ -270,6 +274,9 @@ impl Bench {
             return;
         };
         let outputs = state.step(self.now, input);
+        if let Some(logbook) = outputs.logbook {
+            self.peers[at].logbook = logbook;
+        }
         self.carry_out(at, outputs.effects);
         if let Some(sampling) = outputs.sampling {
             self.draw_sample(at, &sampling);
