@@ -230,6 +230,7 @@ impl Reporter {
                     }
                     None => break,
                 },
+                Some(round) = trained.recv() => self.log(Entry::RoundTrained(round)),
                 Some(evaluation) = evals.recv() => self.evaluated(evaluation),
                 Some(event) = amendments.recv() => self.amendment(event),
                 Ok(()) = status.changed() => {
@@ -250,8 +251,14 @@ impl Reporter {
                 }
             }
         }
+        while let Ok(round) = trained.try_recv() {
+            self.log(Entry::RoundTrained(round));
+        }
         while let Ok(evaluation) = evals.try_recv() {
             self.evaluated(evaluation);
+        }
+        while let Ok(event) = amendments.try_recv() {
+            self.amendment(event);
         }
         let last = status.borrow().clone();
         if let Some(last) = last {

@@ -276,3 +276,21 @@ fn a_changed_snapshot_heals(home: &Path, ports: &[String; 2]) {
     let (a, b) = (told(home, "a"), told(home, "b"));
     assert_eq!(a.last(), b.last());
 }
+
+#[test]
+fn a_peer_logs_its_training_while_the_round_is_still_undecided() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    common::tiny_run(home);
+    let _founder = common::up(home, "a", &["new", "run.toml"]);
+    wait(home, "a", &["round>=1"]);
+    let ticket = String::from_utf8(murmur(home, &["ticket", "--dir", "a"]).stdout).unwrap();
+    let mut second = common::up(home, "b", &["join", ticket.trim()]);
+    wait(home, "b", &["members>=2", "tokens>=1"]);
+    second.0.kill().unwrap();
+
+    let newest = |kind| events(home, "a", kind).last().and_then(|event| event["round"].as_u64());
+    common::until(home, "the log has the round that waits for the other peer", 30, || {
+        newest("round_trained") > newest("round_decided")
+    });
+}
