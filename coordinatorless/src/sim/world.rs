@@ -38,6 +38,8 @@ mod links;
 mod liveness;
 mod machines;
 mod processes;
+#[cfg(test)]
+mod sleepers;
 mod slices;
 mod speed_tests;
 mod spreading;

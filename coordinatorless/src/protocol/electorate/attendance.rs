@@ -3,6 +3,7 @@
 use crate::chain::ChainState;
 use crate::config::QuorumLoss;
 use crate::protocol::State;
+use crate::protocol::context::Context;
 use crate::protocol::logbook::{Logbook, Mark};
 use crate::types::*;
 
@@ -45,6 +46,24 @@ pub(in crate::protocol) struct Attendance {
     refused: Option<(Hash, String)>,
 }
 
+impl Attendance {
+    /// Notes since when the end is overdue. If the others have waited in vain for this very peer, its process has slept or was
+    /// cut off. It then waits anew, as one that has just been started.
+    fn follow_end(&mut self, ctx: &Context) {
+        let (chain, me) = (&ctx.chain, ctx.me());
+        if !chain.is_overdue(&ctx.config) {
+            self.overdue_since = None;
+        } else if self.overdue_since.is_none() {
+            self.overdue_since = Some(ctx.now);
+            let was_absent = chain.last_attended_by(&me) < Some(chain.agreed.round);
+            if was_absent && chain.awaited_electors(&ctx.config).contains(&me) {
+                self.has_trained = false;
+                self.attends_since = None;
+            }
+        }
+    }
+}
+
 impl State {
     /// Takes the logbook from before a restart.
     pub(crate) fn with_logbook(mut self, logbook: Logbook) -> Self {
@@ -68,8 +87,7 @@ impl State {
     /// Follows the chain's statements at the start of a round, and again when this peer has its model.
     pub(in crate::protocol) fn follow_statements(&mut self) {
         let ctx = &self.ctx;
-        let since = self.electorate.attendance.overdue_since.unwrap_or(ctx.now);
-        self.electorate.attendance.overdue_since = ctx.chain.is_overdue(&ctx.config).then_some(since);
+        self.electorate.attendance.follow_end(ctx);
         if ctx.model.is_some() {
             self.electorate.attendance.computed = ctx.model.map(|root| (ctx.chain.agreed.record, root));
         }

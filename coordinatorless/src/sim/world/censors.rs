@@ -184,7 +184,7 @@ impl World {
         }
     }
 
-    fn may_stop(&self, peer: usize) -> bool {
+    pub(super) fn may_stop(&self, peer: usize) -> bool {
         self.peers[peer].state.as_ref().unwrap().is_stranded(self.local(peer))
     }
 
