@@ -3,9 +3,10 @@
 import os
 import unittest
 from pathlib import Path
+from types import SimpleNamespace
 
 from rehearsal import tables
-from rehearsal.judge import Account, claims_to_train, judge_pay, payable_replays
+from rehearsal.judge import Account, claims_to_train, judge_pay, payable_replays, times_on_forestalled_branches
 from rehearsal.story import Act, draw
 
 PROGRAM = Path(os.environ["MURMUR_BINARY"])
@@ -60,6 +61,11 @@ def problems(paid: int, others: int = 60, excused: int = 0, promised: int = 60) 
     return " ".join(judge_pay(accounts)[0])
 
 
+def computer(crash_at: float | None = None, **events: list) -> SimpleNamespace:
+    departures = [(crash_at, Act.SLEEP)] if crash_at else []
+    return SimpleNamespace(departures=departures, logged=lambda kind: events.get(kind, []))
+
+
 class Judge(unittest.TestCase):
     def test_one_round_may_be_missing_and_one_more_after_a_crash(self) -> None:
         self.assertEqual(problems(57), "")
@@ -82,6 +88,13 @@ class Judge(unittest.TestCase):
     def test_only_the_ordinary_audit_of_work_without_a_witness_is_worth_nothing(self) -> None:
         replays = [("noon", "1f", "3", "7"), ("noon", "2e", "3", "7"), ("noon", "1f", "3", "8"), ("dusk", "1f", "3", "7")]
         self.assertEqual(payable_replays(replays, [{"member": "1f00", "round": 7}]), replays[1:])
+
+    def test_a_branch_may_be_discarded_only_for_a_record_from_before_the_crash(self) -> None:
+        own, rival = {"round": 11, "branch": 9, "record": "own"}, {"round": 11, "branch": 0, "record": "rival"}
+        ben = computer(regrouped=[own | {"t": 65}], round_decided=[own | {"t": 65}, rival | {"t": 104}])
+        for decided_at, times in [(44, [(65, 104)]), (102, [])]:
+            ada = computer(45, round_decided=[rival | {"t": decided_at}])
+            self.assertEqual(times_on_forestalled_branches(ben, [ada, ben]), times)
 
     def test_a_peer_that_names_a_wait_does_not_claim_to_train(self) -> None:
         self.assertTrue(claims_to_train("Healthy: 2 of 2 other members answer, and your work counts."))

@@ -125,6 +125,30 @@ def lost_while_listening(computer: Computer, rounds: list[Trained]) -> int:
     return steps
 
 
+def times_on_forestalled_branches(computer: Computer, members: list[Computer]) -> list[tuple[float, float]]:
+    """Returns from when to when a peer was on a branch whose first round another member had decided just before its crash.
+
+    That record has a quorum, so the branch must yield when the member returns (R21).
+    """
+    times = []
+    for regroup in computer.logged("regrouped"):
+        final = [one for one in computer.logged("round_decided") if one["round"] == regroup["round"]][-1:]
+        earlier = [
+            kept
+            for kept in final
+            for other in members
+            for one in other.logged("round_decided")
+            if one["record"] == kept["record"] and any(one["t"] < at < regroup["t"] for at in crashes_of([other]))
+        ]
+        if earlier and earlier[0]["branch"] != regroup["branch"]:
+            times.append((regroup["t"], earlier[0]["t"]))
+    return times
+
+
+def is_within(at: float, times: list[tuple[float, float]]) -> bool:
+    return any(start < at < end for start, end in times)
+
+
 def setting(computer: Computer, name: str) -> int:
     return int(re.findall(rf"^{name} = (\d+)$", (computer.dir / "run.toml").read_text(), re.MULTILINE)[0])
 
@@ -161,6 +185,7 @@ def audits(computer: Computer, others: list[Computer], unwitnessed: Unwitnessed)
     everybodys = computer.logged("audit")
     verdicts = [event for event in everybodys if event["auditor"] == computer.id()]
     breaks = sorted([at for at, _ in computer.departures] + [event["t"] for event in computer.logged("regrouped")])
+    forestalled = times_on_forestalled_branches(computer, others)
     worth = in_progress = 0.0
     published = [audit for own in unwitnessed.values() for audit in own]
     replays = payable_replays(REPLAY.findall(computer.terminal()), unwitnessed.get(computer.id(), []))
@@ -171,7 +196,7 @@ def audits(computer: Computer, others: list[Computer], unwitnessed: Unwitnessed)
         audited = [other for other in others if other.id().startswith(member)]
         crashes = crashes_of(audited)
         gone = [at for other in audited for at, _ in other.departures if at + ANSWER_SECS < unix_time(stamp)]
-        if any(is_about(one, member, number) for one in published):
+        if is_within(unix_time(stamp), forestalled) or any(is_about(one, member, number) for one in published):
             in_progress += bounty * int(steps)
         elif any(at < unix_time(stamp) + 1 and last_round(computer, at) + 1 >= int(number) for at in crashes):
             # A replay in a dispute over the crashed member's silence is counted, but not paid.
@@ -198,6 +223,7 @@ def unpaid(computer: Computer) -> list[str]:
 
 def account(computer: Computer, paid: int, members: list[Computer], unwitnessed: Unwitnessed) -> Account:
     rounds, (audited, in_progress) = finished_rounds(computer), audits(computer, members, unwitnessed)
+    forestalled = times_on_forestalled_branches(computer, members)
 
     def is_promised(at: float) -> bool:
         return bool(PROMISE.search(next((text for since, text in reversed(computer.said) if since <= at), "")))
@@ -208,6 +234,7 @@ def account(computer: Computer, paid: int, members: list[Computer], unwitnessed:
         promised=sum(one.steps for one in rounds if is_promised(one.at)),
         excused=lost_in_crashes(computer, rounds, crashes_of(members))
         + lost_while_listening(computer, rounds)
+        + sum(one.steps for one in rounds if is_within(one.at, forestalled) and not is_promised(one.at))
         + in_progress,
         round=max((one.steps for one in rounds), default=0),
         paid=paid,
