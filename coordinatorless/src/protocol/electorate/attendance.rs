@@ -11,6 +11,8 @@ use crate::types::*;
 const LAPSES_PER_ABSENCE: u64 = 64;
 /// A peer stays this long after the end has become overdue, so that the others get that record.
 const FAREWELL: Micros = 3 * SECOND;
+/// An elector that has missed this many rounds before an overdue end was absent, and not only late.
+const ABSENT_ROUNDS: u64 = 2;
 /// An elector counts as shut out after it has been online without attending for the time of this many rounds,
 const EXCLUDED_ROUNDS: f64 = 6.0;
 /// and for one in this many parts of the allowed absence.
@@ -47,16 +49,17 @@ pub(in crate::protocol) struct Attendance {
 }
 
 impl Attendance {
-    /// Notes since when the end is overdue. If the others have waited in vain for this very peer, its process has slept or was
-    /// cut off. It then waits anew, as one that has just been started.
+    /// Notes since when the end is overdue. An elector that has missed the last rounds, as in a sleep, may be the one that the
+    /// others need. So it waits anew, as one that has just been started, unless it has stayed out because it backs another end.
     fn follow_end(&mut self, ctx: &Context) {
         let (chain, me) = (&ctx.chain, ctx.me());
         if !chain.is_overdue(&ctx.config) {
             self.overdue_since = None;
         } else if self.overdue_since.is_none() {
             self.overdue_since = Some(ctx.now);
-            let was_absent = chain.last_attended_by(&me) < Some(chain.agreed.round);
-            if was_absent && chain.awaited_electors(&ctx.config).contains(&me) {
+            let missed = chain.agreed.round.0 - chain.last_attended_by(&me).unwrap_or_default().0;
+            let refuses = ctx.logbook.locks.backs_other_end(chain, &ctx.config);
+            if missed >= ABSENT_ROUNDS && chain.is_elector(&me) && !refuses {
                 self.has_trained = false;
                 self.attends_since = None;
             }

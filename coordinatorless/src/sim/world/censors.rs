@@ -352,8 +352,12 @@ fn a_peer_stops_waiting_for_a_decision_if_the_lone_voter_makes_no_records() {
     assert!(world.may_stop(0) && world.tip(0).agreed.round == last);
 }
 
-#[test]
-fn electors_that_have_backed_a_discarded_end_reclaim_the_run_and_end_it() {
+fn is_end_open(world: &World) -> bool {
+    !Locks::default().allow_commit(&world.tip(0), &world.config)
+}
+
+/// Returns a world whose last statement is open, and in which these peers have backed the end of another history.
+fn after_discarded_end(backers: &[usize]) -> World {
     let [mut discarded, mut world] = [400_000, 500_000].map(|end_tokens| {
         let conditions = Conditions {
             protocol: PROTOCOL,
@@ -364,17 +368,30 @@ fn electors_that_have_backed_a_discarded_end_reclaim_the_run_and_end_it() {
         let text = "rounds = 100000\nlimit_secs = 3000.0\nvesting_rounds = 1500";
         World::under(&conditions, &Scenario::from_toml(text).unwrap())
     });
-    let is_end_open = |world: &World| !Locks::default().allow_commit(&world.tip(0), &world.config);
     discarded.pass(5);
     discarded.run_until(|world| is_end_open(world) && world.peers[0].disk.logbook.locks != Locks::default());
     world.pass(5);
-    for peer in FRIENDS {
-        world.crash(peer);
-        world.peers[peer].disk.logbook.locks = discarded.peers[0].disk.logbook.locks.clone();
+    for peer in backers {
+        world.crash(*peer);
+        world.peers[*peer].disk.logbook.locks = discarded.peers[0].disk.logbook.locks.clone();
     }
-    world.wake(&FRIENDS);
+    world.wake(backers);
     world.pass(5);
     world.run_until(is_end_open);
+    world
+}
+
+#[test]
+fn electors_that_have_backed_a_discarded_end_stop_with_the_others() {
+    let mut world = after_discarded_end(&[1, 2]);
+    world.run_until(|world| world.tip(0).is_overdue(&world.config));
+    world.pass(10);
+    assert_eq!([0, 1, 2, 3].map(|peer| world.may_stop(peer)), [true; 4]);
+}
+
+#[test]
+fn electors_that_have_backed_a_discarded_end_reclaim_the_run_and_end_it() {
+    let mut world = after_discarded_end(&FRIENDS);
     world.pass(100);
     world.reclaim(&FRIENDS, Some(1));
     world.pass(ABSENCE_SECS - 200);
