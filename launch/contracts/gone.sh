@@ -16,6 +16,11 @@ murmur() { "$program" "$@" --dir "$place/heir"; }
 send() { murmur "$@" --send --key-file "$place/key"; }
 field() { python3 -c 'import json, sys; print(json.load(sys.stdin)[sys.argv[1]])' "$1"; }
 pass_rounds() { murmur wait --until "round>=$(($(murmur status --json | field round) + $1))" --timeout 300; }
+# The provider undoes every fifth transaction with those after it, so five at once may never get through.
+claim_each() {
+  local member
+  for member in $(murmur payout --csv | tail -n +2 | cut -d, -f1); do send payout claim "$1" --member "$member"; done
+}
 
 # A round counts as a day, so the members give up on their signers after 112 rounds. The run has no electorate; alone.sh has one.
 found founder --set absence_secs=0 --set rewards.nominal_round_secs=86400 --set rewards.flops_per_token=1000000000 --set membership.finality_rounds=12 \
@@ -26,8 +31,9 @@ old=$(created "$offers" 1)
 offer "$PRICE" 1 --since 0 --ticket none --dir "$place/founder"
 poor=$(created "$offers" 2)
 stale=$("$program" ticket --dir "$place/founder")
+# A week is only seven rounds here. A lone peer would delete its records within seconds, faster than a newcomer can join.
 for name in second third fourth heir; do
-  "$program" join "$stale" --dir "$place/$name" "${LOCAL[@]}" >"$place/$name.log" 2>&1 9>&- &
+  "$program" join "$stale" --dir "$place/$name" --archive "${LOCAL[@]}" >"$place/$name.log" 2>&1 9>&- &
   peers+=($!)
 done
 murmur wait --until 'members>=5' --timeout 120
@@ -64,7 +70,7 @@ while [[ "$(murmur payout check "$old")" == *"before its refund"* ]]; do
   send payout state "$old"
   ((++weeks <= 3)) || fail "the contract does not take the last statements"
 done
-send payout claim "$old" --all
+claim_each "$old"
 [[ "$(balance "$old")" != "$MONEY" ]] || fail "nobody was paid for the statements of the first signers"
 checked=$(murmur payout check "$old" --json)
 [[ "$(field ledger_matches <<<"$checked") $(field follows_run <<<"$checked")" == "True False" ]] || fail "check says: $checked; $(tail -n 20 "$place/heir.log")"
@@ -84,8 +90,7 @@ continued=$(created "$offers" 4)
 checked=$(murmur payout check "$continued" --json)
 [[ "$(field ledger_matches <<<"$checked") $(field follows_run <<<"$checked")" == "True True" ]] || fail "check says: $checked"
 send payout state "$continued"
-# The provider undoes every fifth transaction with those after it, so five at once may never get through.
-for member in $(murmur payout --csv | tail -n +2 | cut -d, -f1); do send payout claim "$continued" --member "$member"; done
+claim_each "$continued"
 stated=$(murmur payout --round "$(murmur payout check "$continued" --json | field round)" --json | field points)
 paid=$(python3 -c "print(2 * $MONEY - $(balance "$old") - $(balance "$continued"))")
 ((paid == stated * (PRICE / 1000000000000))) || fail "two contracts have paid $paid for $stated points"
@@ -100,7 +105,7 @@ id=$(murmur status --json | python3 -c 'import json, sys; print(json.load(sys.st
 had=$(murmur payout --round "$left" --csv | awk -F, -v id="$id" '$1 == id { print $3 }')
 pass_rounds 36
 send payout state "$new"
-send payout claim "$new" --all
+claim_each "$new"
 checked=$(murmur payout check "$new" --json)
 [[ "$(field ledger_matches <<<"$checked") $(field follows_run <<<"$checked")" == "True True" ]] || fail "check says: $checked"
 (($(field round <<<"$checked") > left + 4 && $(field own_settled <<<"$checked") > had)) ||
