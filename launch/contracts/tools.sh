@@ -3,7 +3,7 @@
 # there, and makes that folder the current one. The first run downloads 220 MB; later ones need no network. Exits with 3 if the
 # tools cannot be downloaded. Sourced by the other scripts here.
 set -Eeuo pipefail
-trap '((BASH_SUBSHELL > 0)) || echo "${BASH_SOURCE[0]##*/}, line $LINENO: exit code $? of: $BASH_COMMAND" >&2' ERR
+trap '((BASH_SUBSHELL > 0)) || echo "${BASH_SOURCE[0]##*/}, line $LINENO (called from ${BASH_LINENO[*]}): exit code $? of: $BASH_COMMAND" >&2' ERR
 source=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 work=${XDG_CACHE_HOME:-$HOME/.cache}/murmur/contracts-tools
 
