@@ -179,6 +179,7 @@ def audits(computer: Computer, others: list[Computer], unwitnessed: Unwitnessed)
     A crash of the audited member interrupts it too, because that member signs the proof of the replay.
     So does its sign-off, but only if the replay outlasts the time for which the member waits for it.
     A late audit gets no receipt either once an ordinary audit has published that round's trace.
+    A replay in a dispute that another auditor has begun is counted, but not paid (R27).
     """
     bounty = setting(computer, "audit_bounty_permille") / 1000
     held_rounds = setting(computer, "verdict_rounds") // 2 + 1
@@ -196,12 +197,12 @@ def audits(computer: Computer, others: list[Computer], unwitnessed: Unwitnessed)
         audited = [other for other in others if other.id().startswith(member)]
         crashes = crashes_of(audited)
         gone = [at for other in audited for at, _ in other.departures if at + ANSWER_SECS < unix_time(stamp)]
-        if is_within(unix_time(stamp), forestalled) or any(is_about(one, member, number) for one in published):
+        accusers = {one["auditor"] for one in everybodys if is_about(one, member, number) and one["verdict"] != "match"}
+        is_published = any(is_about(one, member, number) for one in published)
+        if is_published or accusers - {computer.id()} or is_within(unix_time(stamp), forestalled):
             in_progress += bounty * int(steps)
         elif any(at < unix_time(stamp) + 1 and last_round(computer, at) + 1 >= int(number) for at in crashes):
-            # A replay in a dispute over the crashed member's silence is counted, but not paid.
-            is_disputed = any(is_about(one, member, number) and one["verdict"] != "match" for one in everybodys)
-            in_progress += bounty * int(steps) * (is_disputed or not own)
+            in_progress += bounty * int(steps) * (bool(accusers) or not own)
         elif not own and any(last_round(computer, at) + 1 >= int(number) for at in gone):
             in_progress += bounty * int(steps)
         elif broken_at and last_round(computer, broken_at) <= int(number) + held_rounds:

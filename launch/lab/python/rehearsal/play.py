@@ -153,13 +153,17 @@ class Play:
             return
         self.note(f"{computer.name} {act.value}, with {max(self.votes([computer])):.0%} of the votes")
         computer.go_away(act)
+        # A cheat's peer stops by itself as soon as its ban is final.
         if act == Act.REST:
-            self.until(f"{computer.name} goes to rest", lambda: computer.is_resting() or computer.has_finished())
+            self.until(
+                f"{computer.name} goes to rest",
+                lambda: computer.is_resting() or computer.has_finished() or computer.is_banned(),
+            )
         elif act == Act.CTRL_C:
             self.until(f"{computer.name} stops at Ctrl-C", lambda: computer.exit_code() is not None)
             # A peer that knows of the end but lacks the final model must fail, so that no script exports an earlier one.
             expected = 1 if "could not get the final model" in computer.last_words() else 0
-            if computer.exit_code() != expected:
+            if computer.exit_code() != expected and not computer.is_banned():
                 raise Failure(f"{computer.name} exits with {computer.exit_code()} at Ctrl-C: {computer.last_words()}")
 
     def bring_back(self, computer: Computer) -> None:
