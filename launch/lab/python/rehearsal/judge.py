@@ -125,23 +125,25 @@ def lost_while_listening(computer: Computer, rounds: list[Trained]) -> int:
     return steps
 
 
+def has_crashed_with(computer: Computer, record: str, before: float) -> bool:
+    """Whether a computer has decided this record, and has then crashed before that time."""
+    decided = [one["t"] for one in computer.logged("round_decided") if one["record"] == record]
+    return any(since < at < before for since in decided for at in crashes_of([computer]))
+
+
 def times_on_forestalled_branches(computer: Computer, members: list[Computer]) -> list[tuple[float, float]]:
-    """Returns from when to when a peer was on a branch whose first round another member had decided just before its crash.
+    """Returns the times that a peer has spent on a branch whose first round a crashed member had already decided.
 
     That record has a quorum, so the branch must yield when the member returns (R21).
     """
+    final = {one["round"]: one for one in computer.logged("round_decided")}
     times = []
     for regroup in computer.logged("regrouped"):
-        final = [one for one in computer.logged("round_decided") if one["round"] == regroup["round"]][-1:]
-        earlier = [
-            kept
-            for kept in final
-            for other in members
-            for one in other.logged("round_decided")
-            if one["record"] == kept["record"] and any(one["t"] < at < regroup["t"] for at in crashes_of([other]))
-        ]
-        if earlier and earlier[0]["branch"] != regroup["branch"]:
-            times.append((regroup["t"], earlier[0]["t"]))
+        kept = final.get(regroup["round"])
+        if kept is None or kept["branch"] == regroup["branch"]:
+            continue
+        if any(has_crashed_with(other, kept["record"], regroup["t"]) for other in members):
+            times.append((regroup["t"], kept["t"]))
     return times
 
 
