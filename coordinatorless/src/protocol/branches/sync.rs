@@ -52,9 +52,9 @@ pub(in crate::protocol) enum Located {
     Known(Round),
 }
 
-/// What this peer does with a record that continues its chain.
+/// This peer's decision about a record that continues its chain.
 pub(in crate::protocol) enum NextRecord {
-    /// It applies the record to this state.
+    /// This peer applies the record to this state.
     Follows(Box<ChainState>),
     /// The record begins a branch that this peer does not follow now.
     Declined,

@@ -26,9 +26,9 @@ pub(in crate::protocol) struct Attendance {
     has_appended: bool,
     /// The mark of this peer's commit to the round in progress.
     signed: Option<Mark>,
-    /// The time at which a record first counted a commit of this process.
+    /// The time at which a record first counted a commit of this process. [`Self::follow_end`] clears it after an absence.
     attends_since: Option<Micros>,
-    /// Whether this process has attended a round of training.
+    /// Whether this process has attended a round of training, and has not been absent at an overdue end.
     has_trained: bool,
     /// The time since which this process has run without attending, and without noting that in the logbook.
     uncounted_since: Option<Micros>,
@@ -49,8 +49,8 @@ pub(in crate::protocol) struct Attendance {
 }
 
 impl Attendance {
-    /// Notes since when the end is overdue. An elector that has missed the last rounds, as in a sleep, may be the one that the
-    /// others need. So it waits anew, as one that has just been started, unless it has stayed out because it backs another end.
+    /// Notes since when the end is overdue. An elector that has missed the last rounds, for example in a sleep, may be the one
+    /// that the others need. So it waits anew, like a restarted peer. An elector that backs another end has missed them on purpose.
     fn follow_end(&mut self, ctx: &Context) {
         let (chain, me) = (&ctx.chain, ctx.me());
         if !chain.is_overdue(&ctx.config) {
