@@ -56,10 +56,7 @@ pub mod wire;
 
 /// Items that only Murmur's other crates need.
 pub mod internal {
-    pub use crate::chain::deciders::Deciders;
-
     pub use crate::chain::leaves::{SAMPLED_VERDICT_ROUNDS, sample_size};
     pub use crate::chain::roster::MAX_GATHERED;
-    pub use crate::chain::validators::Validators;
     pub use crate::config::is_public_url;
 }

@@ -9,6 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+pub use crate::types::admission::{Guest, Pass, Terms};
 use crate::types::{PeerId, Round, RunId, Signature};
 use crate::wire::{Canonical, Keys, Scheme, verify_bytes};
 
@@ -23,18 +24,6 @@ pub fn unix_time() -> u64 {
     since.unwrap_or_default().as_secs()
 }
 
-/// The limits of a pass.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Terms {
-    /// Number of peers that may join with the pass.
-    pub seats: u32,
-    /// The [`unix_time`] from which on members refuse the pass, each by its own clock.
-    pub expires: u64,
-    /// The last round whose record may admit a guest. The chain has no clock, so this limit binds dishonest proposers.
-    pub last_round: Round,
-}
-
 impl Terms {
     pub fn new(seats: u32, expires: u64, last_round: Round) -> Self {
         Self {
@@ -43,17 +32,6 @@ impl Terms {
             last_round,
         }
     }
-}
-
-/// An inviter's permission for the holders of a key to join.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Pass {
-    /// The public key, which names the pass.
-    pub key: PeerId,
-    pub terms: Terms,
-    pub inviter: PeerId,
-    signature: Signature,
 }
 
 impl Pass {
@@ -106,14 +84,6 @@ impl Invitation {
             signature: keys.sign_bytes(GUEST, &[run.0, guest.id().0].concat()),
         }
     }
-}
-
-/// A pass that is made out to one peer.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Guest {
-    pub pass: Pass,
-    signature: Signature,
 }
 
 impl Guest {

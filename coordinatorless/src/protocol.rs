@@ -126,6 +126,7 @@ mod wal;
 use std::sync::Arc;
 
 use crate::chain::beacon::VrfKeys;
+use crate::chain::roster::Roster;
 use crate::chain::{ChainState, StateCache};
 use crate::config::RunConfig;
 use crate::types::*;
@@ -238,7 +239,7 @@ impl State {
         let log = wal::read(setup.wal.as_deref().unwrap_or_default());
         // A crash after the first record may have left the roster in the log.
         let roster = log.roster.filter(|_| setup.chain.agreed.round == Round(0));
-        let gather = |roster| ChainState::gathered(setup.chain.agreed.run, &setup.config, roster, setup.keys.scheme());
+        let gather = |roster: &Roster| roster.start(setup.chain.agreed.run, &setup.config, setup.keys.scheme());
         let gathered = roster.as_ref().and_then(|roster| gather(roster).ok());
         let (chain, history) = (share(gathered.as_ref().unwrap_or(&setup.chain)), setup.history.iter());
         let mut ctx = Context {
@@ -365,7 +366,7 @@ impl State {
         if self.ctx.chain.agreed.round > Round(0) {
             self.absence.on_return(&self.ctx, false);
         }
-        if self.ctx.chain.is_gathered() {
+        if self.ctx.chain.agreed.is_gathered() {
             self.peers.expect_all(&self.ctx);
         }
         if self.ctx.chain.fork.is_some() {

@@ -5,10 +5,12 @@
 //! |---|---|---|
 //! | protocol 8 | reads them, and never writes to them | [`protocol_8`]: settings, records, balances, prepared text |
 //! | protocols 15 to 20 | migrates them | [`fill_absent`]: the meaning of the keys that their `run.toml` leaves out |
+//! | protocols 15 to 20 | reads their records and ballots | [`entries`]: sums, amendments and entry tests |
 //! | protocols 15 to 20 | derives their journal | `journal`: the notes of pruned records |
 //!
 //! The crate `murmur-released` has the rules and the states of protocols 15 to 20.
 
+pub mod entries;
 pub(crate) mod journal;
 pub mod protocol_8;
 

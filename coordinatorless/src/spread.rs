@@ -126,8 +126,8 @@ impl Spread {
             return;
         }
         let neighbours = Neighbours::draw(&chain.agreed.seed, chain.active(), &self.me);
-        (self.members, self.voters) = (chain.active().count(), chain.agreed.weights.len());
-        self.limit = chain.charter().max_blob_bytes(config, self.slot.round);
+        (self.members, self.voters) = (chain.active().count(), chain.votes.weights().len());
+        self.limit = chain.charter.max_blob_bytes(config, self.slot.round);
         self.supply.start_round(&neighbours.clients, chain.agreed.round);
         self.demand.start_round(neighbours.providers);
         self.abandoned.clear();

@@ -5,11 +5,18 @@
 //!
 //! Numbers such as R4 name rules of the protocol. The table in [`crate::protocol`] lists them.
 
+pub mod admission;
+mod record;
+pub mod steering;
+pub mod sums;
+
 use std::fmt;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use crate::evm::{Address, EvmSignature};
+pub use self::admission::Join;
+pub use self::record::{CertifiedRecord, Change, Proposal, Record, ReleasedJoin, Subject};
+use crate::evm::EvmSignature;
 
 /// Defines a type for 32-byte ids, with a text form and an order.
 macro_rules! id32 {
@@ -245,36 +252,35 @@ pub struct Contribution {
     pub signature: Signature,
 }
 
-/// A change of membership (R3, R15).
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Change {
-    /// A peer joins from the next round on. Signed by the peer.
-    Join(Join, PeerId, Signature),
-    /// A member leaves. Signed by the member. May instead carry the signature of a statement (`chain::signatures`).
-    Leave(Leave, PeerId, Signature),
-    /// The other members evict this member (R15), because it has been silent for too long or delivers no work.
-    Evict(PeerId),
-}
-
-/// A request to join the run (R18).
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Join {
-    /// Run, branch and the latest round that the peer knows. The request is valid for 16 rounds after that round.
-    pub slot: Slot,
-    /// Public key (schnorrkel) of the peer's verifiable random function (VRF): only the peer can compute its outputs,
-    /// and anyone can check them. The signature of this message binds the key to the peer's id.
-    pub vrf_key: [u8; 32],
-    /// The address of the key with which the peer signs statements of the ledger (`chain::statements`).
-    pub signer: Address,
-    /// The address to which the peer's points are paid: at most 64 printable ASCII characters, or empty.
-    pub payout_address: String,
-}
-
 /// A member's announcement that it leaves.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Leave {
     /// Run, branch and round.
     pub slot: Slot,
+}
+
+/// A signature of the ledger's open statement, from a signer that has no commit to carry it (R30).
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct StatementSignature {
+    /// Run, branch and the round in progress.
+    pub slot: Slot,
+    pub signature: EvmSignature,
+}
+
+/// The name that a member has given itself.
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct NameClaim {
+    pub run: RunId,
+    /// A name replaces one with a lower version.
+    pub version: u64,
+    pub name: String,
+}
+
+/// Asks a voter for the proposal of this slot and record (R10).
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct ProposalRequest {
+    pub slot: Slot,
+    pub record: Hash,
 }
 
 /// The result of an audit.
@@ -421,56 +427,6 @@ pub struct Beacon {
     pub proof: Signature,
 }
 
-/// The content of a round that all members agree on. The chain of records is the ledger: from it follow membership,
-/// weights (voting power), quotas (batches for each member), balances and seeds.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Hash, Debug)]
-pub struct Record {
-    /// Run, branch and round; view 0, since a record stays the same when a later view proposes it again.
-    pub slot: Slot,
-    /// Hash of the record before.
-    pub parent: Hash,
-    /// The view (attempt to agree) in which the parent was decided. The proposers of earlier views failed, so they
-    /// propose last for two rounds (R10).
-    pub parent_view: View,
-    /// Changes of membership, sorted: at most 8, or 64 in a large run.
-    pub changes: Vec<Change>,
-    /// Counted contributions, sorted by member.
-    pub contributions: Vec<Contribution>,
-    /// Batches that no counted contribution covers, sorted. They are assigned first in the next round.
-    pub requeued: Vec<DataRange>,
-    /// Batches that three members failed to deliver, sorted. They are given up.
-    pub dropped: Vec<DataRange>,
-    /// Root hash of the model after the round before this one.
-    pub model_root: Hash,
-    /// Hash of the agreed state ([`crate::chain::Agreed`]) after the round before this one.
-    pub state_root: Hash,
-    /// Hash of the ledger of points after the round before this one.
-    pub ledger_root: Hash,
-    /// Auditors' verdicts, sorted: at most 64, of which at most 16 contain a [`ReplayProof`]; more in a large run.
-    pub verdicts: Vec<SignedVerdict>,
-    /// Proofs of double votes, at most 8, sorted by culprit (R22).
-    pub evidence: Vec<Evidence>,
-    /// Steps of speed tests, at most 16, sorted by member.
-    pub speeds: Vec<SpeedStep>,
-    pub beacon: Beacon,
-    /// Only in the first record of a branch: a proposal from before the split, whose contributions this record counts
-    /// (R20).
-    pub recovered: Option<RecoveredProposal>,
-}
-
-impl Record {
-    /// The contributions with work: all of them, unless the run is idle (R31).
-    pub fn work(&self) -> impl Iterator<Item = &Contribution> {
-        self.contributions.iter().filter(|one| !one.commit.is_empty())
-    }
-
-    /// The counted contribution of a member.
-    pub fn commit_of(&self, member: &PeerId) -> Option<&Contribution> {
-        let at = self.contributions.binary_search_by_key(member, |one| one.member);
-        self.contributions.get(at.ok()?)
-    }
-}
-
 /// Proof that a record was decided: precommits (final votes) of voters with more than 2/3 of the weight.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Certificate {
@@ -479,15 +435,6 @@ pub struct Certificate {
     pub record: Hash,
     /// Voters with their precommit signatures, sorted by voter.
     pub votes: Vec<(PeerId, Signature)>,
-}
-
-/// A record with the proof that it was decided, as peers store and exchange it.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Hash, Debug)]
-pub struct CertifiedRecord {
-    pub record: Record,
-    pub certificate: Certificate,
-    /// Only in the first record of a branch: the signed statements of all members that continue on it (R20).
-    pub regroup: Vec<(PeerId, Regroup, Signature)>,
 }
 
 /// The two kinds of vote. In each view, a voter signs at most one of each.
@@ -528,16 +475,6 @@ impl Evidence {
     }
 }
 
-/// The record that a view's proposer proposes.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Hash, Debug)]
-pub struct Proposal {
-    /// Run, branch, round and view.
-    pub slot: Slot,
-    /// The earlier view in which more than 2/3 of the weight prevoted this record, if any.
-    pub polka_view: Option<View>,
-    pub record: Record,
-}
-
 /// A signed message that each member sends every second: its last record, the contributions it holds, and the members
 /// it hears. Other peers use heartbeats to find contributions and to judge which members are alive. A heartbeat proves
 /// nothing (R9, R15).
@@ -563,6 +500,31 @@ pub struct Heartbeat {
     /// The sender's findings about the speed tests in progress, in their order. Bit `i`: the claim of test `i` arrived
     /// in time. Bit `16 + i`: the member opened the selected results (showed them with a proof), and they are correct.
     pub speeds: u32,
+}
+
+/// A heartbeat has no field that says that its sender only serves data. Such a sender lists itself as alive, but not as heard.
+/// `sender` is its index among the members.
+impl Heartbeat {
+    pub(crate) fn mark_as_server(&mut self, sender: usize, members: usize) {
+        self.heard = MemberSet::new(members, |index| index != sender && self.heard.contains(index));
+    }
+
+    /// Returns `None` if the heartbeat lists nobody.
+    pub(crate) fn is_of_server(&self, sender: usize) -> Option<bool> {
+        self.alive.contains(sender).then(|| !self.heard.contains(sender))
+    }
+}
+
+/// A sender that has just returned to the run lists itself as heard, but not as alive.
+impl Heartbeat {
+    pub(crate) fn mark_as_returning(&mut self, sender: usize, members: usize) {
+        self.alive = MemberSet::new(members, |index| index != sender && self.alive.contains(index));
+    }
+
+    /// Returns `None` if the heartbeat lists nobody.
+    pub(crate) fn is_of_returning(&self, sender: usize) -> Option<bool> {
+        (self.alive.contains(sender) || self.heard.contains(sender)).then(|| !self.alive.contains(sender))
+    }
 }
 
 /// A set of members. Bit `i` stands for the member with index `i` among the active members at the start of the

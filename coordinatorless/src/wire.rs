@@ -26,6 +26,9 @@ use std::mem::{offset_of, size_of};
 use ed25519_dalek::VerifyingKey;
 use rkyv::{Archive, Deserialize, Serialize, rancor, util::AlignedVec};
 
+use crate::types::admission::{Application, RosterMessage};
+use crate::types::steering::{Amendment, CastBallot};
+use crate::types::sums::{Opinion, Report, Sum};
 use crate::types::*;
 
 /// The version of frames and tickets. Stored ballots and tickets contain it, so it changes only with their format.
@@ -142,6 +145,16 @@ pub enum Body {
     Regroup(Regroup),
     Evidence(Evidence),
     Speed(SpeedClaim),
+    Signature(StatementSignature),
+    Amendment(Box<Amendment>),
+    Ballot(CastBallot),
+    Name(NameClaim),
+    Request(ProposalRequest),
+    Sum(Sum),
+    Opinion(Opinion),
+    Report(Report),
+    Application(Box<Application>),
+    Roster(RosterMessage),
 }
 
 /// The number of bytes from the start of the message's run id to the payload's end. `rkyv` writes the part of fixed
@@ -190,17 +203,28 @@ macro_rules! kinds {
         }
     };
 }
+// Code 5 is that of the stored messages of releases (`released::entries`).
 kinds! {
     1 Commit "commit" MAX_SMALL, run_of!(Commit);
     2 Heartbeat "have" MAX_SMALL, run_of!(Heartbeat);
     3 Proposal "proposal" MAX_RECORD, None;
     4 Vote "vote" MAX_SMALL, run_of!(Vote);
-    5 Join "join" MAX_SMALL, run_of!(Join);
     6 Leave "leave" MAX_SMALL, run_of!(Leave);
     7 Verdict "verdict" MAX_SMALL, run_of!(Verdict);
     8 Regroup "regroup" MAX_SMALL, run_of!(Regroup);
     9 Evidence "evidence" MAX_SMALL, None;
     10 Speed "speed" MAX_SMALL, run_of!(SpeedClaim);
+    11 Join "join" MAX_SMALL, run_of!(Join);
+    12 Signature "signature" MAX_SMALL, run_of!(StatementSignature);
+    13 Amendment "amendment" MAX_SMALL, None;
+    14 Ballot "ballot" MAX_SMALL, None;
+    15 Name "name" MAX_SMALL, None;
+    16 Request "request" MAX_SMALL, run_of!(ProposalRequest);
+    17 Sum "sum" MAX_SMALL, run_of!(Sum);
+    18 Opinion "opinion" MAX_SMALL, run_of!(Opinion);
+    19 Report "report" MAX_SMALL, None;
+    20 Application "application" MAX_SMALL, None;
+    21 Roster "roster" MAX_SMALL, None;
 }
 
 impl Body {
@@ -209,8 +233,9 @@ impl Body {
         verify(scheme, self.name(), &self.payload(), signer, signature).is_ok()
     }
 
-    /// The run, branch, round and view of the message.
+    /// The run, branch, round and view of the message. All but the run are 0 if it belongs to no round.
     pub fn slot(&self) -> Slot {
+        let of_run = |run| Slot { run, ..Slot::default() };
         match self {
             Self::Commit(body) => body.slot,
             Self::Heartbeat(body) => body.slot,
@@ -222,6 +247,17 @@ impl Body {
             Self::Regroup(body) => body.slot,
             Self::Evidence(body) => body.first.0.slot,
             Self::Speed(body) => body.slot,
+            Self::Signature(body) => body.slot,
+            Self::Amendment(body) => of_run(body.run),
+            Self::Ballot(body) => of_run(body.run),
+            Self::Name(body) => of_run(body.run),
+            Self::Request(body) => body.slot,
+            Self::Sum(body) => body.slot,
+            Self::Opinion(body) => body.slot,
+            Self::Report(Report::Verdict { slot, .. }) => *slot,
+            Self::Report(Report::Double(both)) => both.0.commit.slot,
+            Self::Application(body) => body.join.slot,
+            Self::Roster(body) => of_run(body.run),
         }
     }
 }
@@ -319,6 +355,12 @@ pub struct Signed {
     pub signer: PeerId,
     pub body: Body,
     pub signature: Signature,
+}
+
+impl Verdict {
+    pub(crate) fn body(&self) -> Body {
+        Body::Verdict(self.clone())
+    }
 }
 
 impl From<&Contribution> for Signed {

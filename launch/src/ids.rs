@@ -13,7 +13,7 @@ pub fn known_ids(settings: &RunConfig, chain: Option<&ChainState>) -> Vec<PeerId
     let mut ids = [steering.stewards, steering.inviters, steering.barred].concat();
     ids.extend(settings.genesis.iter().map(|founder| founder.id));
     if let Some(chain) = chain {
-        ids.extend(chain.active().chain(chain.ledger.members().map(|account| account.id)));
+        ids.extend(chain.active().chain(chain.ledger.accounts().map(|account| account.id)));
     }
     ids
 }

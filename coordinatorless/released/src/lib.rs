@@ -94,9 +94,9 @@ impl State {
         serde_json::to_string(&stored.into_note(&read(settings)?, &self.0)).map_err(text)
     }
 
-    /// Returns the bytes of this state without all that only the released protocols know. Protocol 21 goes on from it.
-    pub fn export(&self) -> Vec<u8> {
-        self.0.exported().to_bytes()
+    /// Returns the state from which protocol 21 goes on, in its layout: the bytes without the ledger, and those of the ledger.
+    pub fn export(&self) -> [Vec<u8>; 2] {
+        self.0.export()
     }
 }
 

@@ -1,25 +1,31 @@
 //! The step from one agreed state to the next. [`ChainState::draft`] writes the record for this step.
 //! [`ChainState::apply`] checks a record against every rule and returns the state after it.
 
-use std::collections::BTreeMap;
+mod membership;
+mod outcomes;
 
-use super::border::Entries;
-use super::checks::{audits, beacon, speed_tests};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::authority::Authority;
+
+use super::deciders::Deciders;
 use super::limits;
-use super::membership::assignment;
-use super::membership::guests;
-use super::membership::members::{HAS_LEFT, MEAN_SPEED, Member, MemberStatus};
 use super::money::ledger::Account;
-use super::state::ChainState;
+use super::money::vesting;
+use super::outcome::Outcome;
+use super::state::{ChainState, Owners};
+use super::steering::amendments::Amendment;
+use super::steering::enactment;
+use super::validators::openings;
+use super::view::RunView;
 use super::violation::RuleViolation;
-use crate::chain::validators::Validators;
 use crate::config::RunConfig;
+use crate::config::steering::keys;
+use crate::fault_injection::{Bug, planted};
 use crate::notice::Notice;
 use crate::types::*;
 use crate::wire::Scheme;
-
-/// A member that failed as proposer comes last in the order of proposers for this many rounds (R10).
-const DEMOTED_ROUNDS: u64 = 2;
 
 /// The parts of a record that its proposer chooses.
 #[derive(Clone, Debug)]
@@ -43,19 +49,12 @@ pub struct Draft {
 }
 
 impl ChainState {
-    /// The state from which the next record's work was assigned: the one at the fork if the record counts the
-    /// contributions of a proposal from before the split (`recovered`), otherwise `self`.
-    fn assignment_base(&self, recovered: Option<&RecoveredProposal>) -> &Self {
-        recovered.map_or(self, |_| self.certified())
-    }
-
     /// Turns a draft into the next record: adds every value that follows from the chain. It leaves out
     /// what a record has no room for, but never a contribution.
     pub fn draft(&self, config: &RunConfig, draft: Draft) -> Record {
-        let base = self.assignment_base(draft.recovered.as_ref());
+        let base = assignment_base(self, draft.recovered.as_ref());
         let assignment = base.assignment(config);
-        let (requeued, dropped) =
-            assignment.unfinished_batches(done_batches(base.batch_tokens(config), &draft.contributions));
+        let (requeued, dropped) = assignment.uncounted(&draft.contributions, base.view(config).batch_tokens());
         let mut record = Record {
             slot: self.next_slot(),
             parent: self.agreed.record,
@@ -93,144 +92,95 @@ impl ChainState {
             let next = released.apply(config, record).map_err(RuleViolation::Released)?;
             return Ok((next, Vec::new()));
         }
-        let entries = self.check_record(config, record, scheme)?;
-        Ok(self.advance(config, record, entries))
+        self.rules(config, scheme).check_record(record)?;
+        Ok(advance(self, config, record))
+    }
+}
+
+/// The state from which the work of the record after `chain` was assigned: the one at the fork if the record counts the
+/// contributions of a proposal from before the split (`recovered`), otherwise `chain`.
+fn assignment_base<'a>(chain: &'a ChainState, recovered: Option<&RecoveredProposal>) -> &'a ChainState {
+    recovered.map_or(chain, |_| chain.certified())
+}
+
+/// Returns the state after `record`, and notices for users. The record must follow every rule. The order of these steps is part
+/// of the rules.
+pub(crate) fn advance(before: &ChainState, config: &RunConfig, record: &Record) -> (ChainState, Vec<Notice>) {
+    let mut step = Transition::new(before, config, record.slot.round);
+    step.next.votes.demote_failed_proposers(record);
+    let (roster, amendment) = (record.roster(), record.amendment());
+    let gathered = roster.iter().flat_map(|roster| &roster.joins);
+    step.notices
+        .extend(gathered.map(|(_, id, _)| Notice::Joined(*id, record.slot.round)));
+
+    // The record first judges earlier rounds. So a member that it bans is not paid for this one.
+    step.disarm_double_voters(record);
+    step.take_verdicts(record);
+    step.audit_sums(record);
+
+    step.count_work(record);
+    if roster.is_some() {
+        step.disarm_absent(record);
+    }
+    step.change_members(&record.membership(), record.caretaker());
+    if before.has_validators() {
+        let is_test = before.strangers.is_test(before.view(config));
+        step.update_places(is_test, record.applications().as_deref(), &record.membership());
     }
 
-    /// Returns the state after `record`, and notices for users. The record must follow every rule.
-    pub(crate) fn advance(&self, config: &RunConfig, record: &Record, mut entries: Entries<'_>) -> (Self, Vec<Notice>) {
-        let (mut next, mut notices) = (self.clone(), Vec::new());
-        (next.fork, next.released) = (None, None);
-        let round = record.slot.round;
-        // Members that failed as proposers in the parent's round come last in the order of proposers (R10).
-        let failed = self.agreed.proposers[0].iter().take(record.parent_view as usize);
-        next.agreed.failed_proposers.retain(|(_, until)| *until > round);
-        next.agreed
-            .failed_proposers
-            .extend(failed.map(|id| (*id, Round(round.0 + DEMOTED_ROUNDS))));
-        next.agreed.failed_proposers.sort();
-        next.agreed.failed_proposers.dedup();
-
-        let gathered = entries.roster.iter().flat_map(|roster| &roster.joins);
-        notices.extend(gathered.map(|join| Notice::Joined(subject(join), round)));
-        let seed = beacon::next_seed(&self.agreed.seed, &record.beacon.output);
-
-        next.disarm_double_voters(record, &mut notices);
-        audits::apply_verdicts(&mut next, config, record, &mut notices);
-        next.audit_sums(
-            config,
-            record.slot,
-            &entries.sums,
-            &entries.countersignatures,
-            std::mem::take(&mut entries.reports),
-            &mut notices,
-        );
-        let base = self.assignment_base(record.recovered.as_ref());
-        let was_idle = self.is_idle(config);
-        match was_idle {
-            true => next.count_presence(record, base),
-            false => next.count_work(config, record, base),
-        }
-        if entries.roster.is_some() {
-            next.disarm_absent(config, record, self);
-        }
-        next.update_retry_queue(config, record, base);
-        let changes = |id: &PeerId| entries.membership.iter().any(|change| subject(change) == *id);
-        let caretaker = entries.caretaker.filter(|id| next.is_active(id));
-        next.change_members(round, &entries.membership, caretaker, config, &mut notices);
-        next.update_places(
-            config,
-            round,
-            self.is_test(config),
-            entries.applications.take(),
-            changes,
-            &mut notices,
-        );
-
-        next.agreed.round = round;
-        next.agreed.record = record.hash();
-        next.agreed.seed = seed;
-
-        if let Some(enactment) = &entries.enactment {
-            next.enact(config, enactment.amendment.clone());
-
-            Validators::follow_amendment(&mut next, config, self);
-            // The amendment may have ended a pause.
-            next.grant_waivers(config);
-        }
-        // If the record recovers a proposal from before a split, its work was signed on the old branch. Signatures are
-        // valid only on their own branch (R1), so this work cannot be audited here.
-        if record.recovered.is_none() && !was_idle {
-            audits::open_round(&mut next, record);
-            if next.has_validators() {
-                Validators::plan_audits(&mut next, config);
-            }
-        }
-        // A run with validators has its entry test instead.
-        match next.is_idle(config) || next.has_validators() {
-            true => next.agreed.speed_tests.clear(),
-            false => speed_tests::apply_speed_tests(&mut next, config, record, &mut notices),
-        }
-
-        next.end_contested_time(config, record);
-        next.settle_early(config);
-
-        next.vest(config);
-        next.normalise_speeds();
-        next.follow_stall(config);
-        next.update_voters(config);
-
-        next.update_size(config);
-        next.update_statements(config, record);
-        next.approach_end(config, self);
-
-        (next, notices)
+    // From here on, the state has the record's round and seed, and prepares the next round.
+    step.next.agreed = before.agreed.after(record);
+    if let Some(amendment) = &amendment {
+        step.enact(amendment);
     }
+    step.open_audits(record);
+    step.test_speeds(record);
 
-    /// Ends a contested time (in which a minority went on alone) once this branch is final: at least `finality_rounds`
-    /// have passed, and members that held more than half of the weight at the beginning of this time work here. No
-    /// other branch can replace it then (R21).
-    fn end_contested_time(&mut self, config: &RunConfig, record: &Record) {
-        self.agreed.contested.take_if(|contested| {
-            let length = record.slot.round.next().0.saturating_sub(contested.since.0);
-            let works = |id: &PeerId| contribution_of(&record.contributions, id).is_some();
-            length >= config.membership.finality_rounds && contested.has_majority(works)
-        });
-        if self.agreed.contested.is_none() {
-            self.ledger.confirm_contested();
-        }
-    }
+    step.end_contested_time(record);
+    step.vest();
+    step.next.members.normalise_speeds();
+    step.choose_voters(amendment.is_some());
+    step.follow_size();
+    step.update_statements(record);
+    step.finish()
+}
 
-    /// Lets points vest (become final) that are due (R29), and merges the ledger's entries for rounds that can no
-    /// longer be audited.
-    fn vest(&mut self, config: &RunConfig) {
-        let now = self.agreed.round;
-        // At the end of a run, all points are due at once (R31). Later changes of the voters let no further ones vest.
-        let is_end = match self.settles_in(config) {
-            Some(last) if now > last => return,
-            last => last == Some(now),
+/// A state on its way from one record to the next. Each step calls owners, and passes their outcomes on.
+pub(super) struct Transition<'a> {
+    config: &'a RunConfig,
+    before: &'a ChainState,
+    /// The round of the record.
+    now: Round,
+    next: ChainState,
+    notices: Vec<Notice>,
+}
+
+impl<'a> Transition<'a> {
+    pub fn new(before: &'a ChainState, config: &'a RunConfig, now: Round) -> Self {
+        let next = ChainState {
+            fork: None,
+            released: None,
+            ..before.clone()
         };
+        Self {
+            config,
+            before,
+            now,
+            next,
+            notices: Vec::new(),
+        }
+    }
 
-        let due = if is_end { Round(u64::MAX) } else { now };
-        let contested_from = self.agreed.contested.as_ref().map(|contested| contested.from);
-        let auditable = Round(now.0.saturating_sub(2 * config.verification.verdict_rounds));
-        let open = self.agreed.disputes.iter().map(|open| open.round);
-        let settled = open.fold(auditable, Round::min);
+    pub fn finish(self) -> (ChainState, Vec<Notice>) {
+        (self.next, self.notices)
+    }
 
-        self.ledger.merge_grants(&config.rewards, settled, contested_from);
-        let waiting = self.ledger.members().filter(|account| !account.provisional.is_empty());
-        // A run with strangers can never drop an account with final points, so these wait for the minimum of work, or for the end (R39).
+    fn run(&self) -> RunView<'_> {
+        self.next.view(self.config)
+    }
 
-        let must_wait =
-            |one: &Account| !is_end && self.missing_batches(config, one) > 0 && self.member(&one.id).is_some();
-        let needed = |one: &Account| match must_wait(one) {
-            true => u32::MAX,
-            false => self.needed_proofs(config, one),
-        };
-        let needed: BTreeMap<PeerId, u32> = waiting.map(|one| (one.id, needed(one))).collect();
-
-        let needed = |id: &PeerId| needed.get(id).copied().unwrap_or(0);
-        self.ledger.vest(&config.rewards, due, contested_from, needed);
+    fn split(&mut self) -> (RunView<'_>, Owners<'_>) {
+        self.next.split(self.config)
     }
 
     /// Removes the voting weight of members that signed two contradicting votes for one slot (branch, round and view;
@@ -239,295 +189,202 @@ impl ChainState {
     /// These members keep their points and stay in the run. An honest peer votes twice, too, if its directory was
     /// copied and both copies run, and nobody can tell it from a liar. Points pay for work, which audits check, and a
     /// liar without weight can do no more harm than any new member.
-    fn disarm_double_voters(&mut self, record: &Record, notices: &mut Vec<Notice>) {
+    fn disarm_double_voters(&mut self, record: &Record) {
         for evidence in &record.evidence {
-            let (id, round) = (evidence.culprit, evidence.first.0.slot.round);
-            let Some(member) = self.member_mut(&id) else { continue };
-            (member.weightless_until, member.genesis_tokens) = (record.slot.round, 0);
-            notices.push(Notice::DoubleVote { member: id, round });
+            let (member, round) = (evidence.culprit, evidence.first.0.slot.round);
+            self.next.members.disarm(&member, self.now);
+            self.notices.push(Notice::DoubleVote { member, round });
         }
     }
 
-    /// Bans a member and takes its unvested points, after proven cheating or a third strike. `round` is the audited
-    /// round. `proof` gives the reason in words for users.
-    pub(super) fn slash_and_ban(
-        &mut self,
-        member: PeerId,
-        round: Round,
-        proof: &'static str,
-        notices: &mut Vec<Notice>,
-    ) {
-        // One record may convict a member for two rounds. Only the first conviction has an effect.
-        if self
-            .member(&member)
-            .is_some_and(|one| one.status == MemberStatus::Banned)
-        {
+    /// Carries out the verdicts (R25, R56), and ends the disputes (R27) and the rounds that are over.
+    fn take_verdicts(&mut self, record: &Record) {
+        for signed in &record.verdicts {
+            self.notices.push(Notice::Audit(signed.clone()));
+            let (run, owners) = self.split();
+            let mut outcomes = owners.audits.take_verdict(run, signed);
+            if let Authority::Validators(validators) = owners.authority
+                && openings::is_report(run, &signed.verdict)
+                && let Some(auditable) = owners.audits.auditable(signed.verdict.slot.round)
+            {
+                outcomes.extend(validators.count_unopened(run, auditable, signed.verdict.member));
+            }
+            self.carry_out(outcomes);
+        }
+        let disputes = self.next.audits.disputes().to_vec();
+        for open in &disputes {
+            self.ask(|run, owners| owners.audits.resolve(run, owners.authority, open));
+        }
+        self.ask(|run, owners| owners.audits.close_expired(run));
+    }
+
+    /// Carries out the reports on sums, ends the disputes that are over, and opens the record's own sums for audits (R37).
+    fn audit_sums(&mut self, record: &Record) {
+        self.next.sums.drop_banned(&self.next.members);
+        for report in &record.reports() {
+            self.ask(|run, owners| owners.sums.take_report(run, report));
+        }
+        let disputes = self.next.sums.disputes().to_vec();
+        for open in &disputes {
+            self.ask(|run, owners| owners.sums.resolve(run, open));
+        }
+        let (run, owners) = self.split();
+        owners
+            .sums
+            .open_round(run, &record.own_sums(), &record.countersignatures());
+    }
+
+    /// Counts and pays the record's work (R13, R29), and queues the batches that it lacks (R7).
+    fn count_work(&mut self, record: &Record) {
+        let base = assignment_base(self.before, record.recovered.as_ref());
+        let assignment = base.assignment(self.config);
+        if self.before.is_idle(self.config) {
+            self.next.members.count_presence(record, &base.members);
+        } else {
+            let (batch, horizon) = (base.view(self.config).batch_tokens(), self.run().remembered_rounds());
+            let outcomes = self
+                .next
+                .members
+                .count_work(record, &base.members, &assignment, batch, horizon);
+            self.carry_out(outcomes);
+        }
+        self.next.batches.advance(&assignment, &record.requeued);
+    }
+
+    /// Puts an amendment into force (R32, R33).
+    fn enact(&mut self, amendment: &Amendment) {
+        let (charter, mut passed) = (self.next.charter.clone(), enactment::passed(self.run(), amendment));
+        let (idle_after, weights) = (self.run().idle_after(), self.next.deciders(self.config).weights());
+        self.next.charter = Arc::new(charter.with(passed.clone()));
+        if let Some(since) = idle_after.filter(|_| !self.run().is_idle()) {
+            passed.idle_rounds += self.now.0.saturating_sub(since.0);
+            self.next.charter = Arc::new(charter.with(passed));
+            if let Authority::Friends(friends) = &mut self.next.authority {
+                friends.resume(weights);
+            }
+        }
+        if amendment.sets(keys::BATCH_SEQUENCES) || amendment.restore.is_some() {
+            self.next.batches.drop_retries();
+        }
+        if amendment.restore.is_some() && !planted(Bug::KeepAccumulators) {
+            self.next
+                .members
+                .reset_accumulators(self.config.verification.accumulator_zero);
+        }
+        self.remove_barred();
+        self.seat_validators();
+        // The amendment may have ended a pause.
+        let (run, owners) = self.split();
+        owners.strangers.grant_waivers(run);
+    }
+
+    /// Opens the record's work for audits (R24, R55).
+    fn open_audits(&mut self, record: &Record) {
+        self.next.sums.drop_banned(&self.next.members);
+        // If the record recovers a proposal from before a split, its work was signed on the old branch. Signatures are
+        // valid only on their own branch (R1), so this work cannot be audited here.
+        if record.recovered.is_some() || self.before.is_idle(self.config) {
             return;
         }
-        let points = self.ledger.slash(member);
-        if !Validators::include(self, &member) {
-            self.ban(&member);
-        }
-        notices.push(Notice::Slashed {
-            member,
-            points,
-            round,
-            proof,
-        });
-    }
-
-    /// Bans a member for false work in `round`, and notes the conviction for the statements.
-    pub(super) fn convict(&mut self, member: PeerId, round: Round, proof: &'static str, notices: &mut Vec<Notice>) {
-        self.slash_and_ban(member, round, proof, notices);
-        let account = self.ledger.open(member);
-        if account.convicted == Round(0) {
-            account.convicted = round;
+        let (run, owners) = self.split();
+        owners.audits.open_round(run, record);
+        if let Authority::Validators(validators) = owners.authority {
+            validators.plan_audits(run, owners.audits.rounds());
         }
     }
 
-    /// Whether a member has been convicted.
-    pub(super) fn is_convicted(&self, id: &PeerId) -> bool {
-        self.ledger.get(id).is_some_and(|account| account.convicted > Round(0))
-    }
-
-    /// Moves the position in the data stream past the batches that were assigned from the state `base`, and queues
-    /// those that `record` does not count (R7).
-    fn update_retry_queue(&mut self, config: &RunConfig, record: &Record, base: &Self) {
-        let assignment = base.assignment(config);
-        self.agreed.next_batch = assignment.next_batch;
-        self.agreed.retry_queue = assignment.retry_queue;
-        self.agreed.retry_queue.extend(record.requeued.iter().copied());
-        self.agreed.retry_queue.sort();
-    }
-
-    /// Updates the members that were assigned work from the state `base`: their points, their speeds, and the roots of
-    /// their accumulators (what they have learned but not sent yet; R7, R13, R29).
-    fn count_work(&mut self, config: &RunConfig, record: &Record, base: &Self) {
-        let assignment = base.assignment(config);
-        let (round, batch) = (record.slot.round, base.batch_tokens(config));
-        let horizon = self.remembered_rounds(config);
-
-        // With validators, the escrow is the reason to keep a key, and equal work earns equal points (R55).
-        let raises_multiplier = !Validators::exist(base);
-
-        let working = assignment.members.iter().filter_map(|(id, _)| base.member(id));
-        let fastest = working.map(|member| member.speed).max().unwrap_or(MEAN_SPEED);
-        let is_unfinished = |one: &Contribution| one.commit.tokens / batch < assignment.quota(&one.member);
-        let has_spare_time = !record.contributions.iter().any(is_unfinished);
-        for (id, _) in &assignment.members {
-            let counted = contribution_of(&record.contributions, id);
-            let tokens = counted.map_or(0, |contribution| contribution.commit.tokens);
-            let quota = assignment.quota(id);
-            let is_convicted_validator = Validators::include(self, id) && self.is_convicted(id);
-            let Some(member) = self.member_mut(id) else { continue };
-            let lives = !member.speed_test_failed && raises_multiplier;
-            let is_first_work = member.work.iter().all(|(at, _)| *at < member.joined);
-            if is_first_work && tokens / batch >= quota {
-                member.speed = assignment::speed_on_arrival(member.speed, member.missed_rounds, fastest);
-            }
-            if has_spare_time && tokens > 0 {
-                member.speed = assignment::speed_with_spare_time(member.speed, fastest);
-            }
-            member.speed = assignment::speed_after(member.speed, quota, tokens / batch);
-            member.missed_rounds = if tokens > 0 {
-                0
-            } else {
-                member.missed_rounds.saturating_add(1)
-            };
-            member.work.retain(|(at, _)| at.0 + horizon > round.0);
-            if let Some(contribution) = counted {
-                member.work.push((round, tokens));
-                member.accumulator = contribution.commit.accumulator_after;
-                // A member that this record bans is not paid, though its contribution is in the model.
-                if member.status != MemberStatus::Banned && !is_convicted_validator {
-                    self.ledger.grant_by(base.pay(config), *id, round, tokens, lives);
-                }
-                self.agreed.tokens = self.agreed.tokens.saturating_add(tokens);
-            }
+    /// Follows the speed tests, and begins new ones. A run with validators has its entry test instead.
+    fn test_speeds(&mut self, record: &Record) {
+        if self.run().is_idle() || self.next.has_validators() {
+            self.next.speed_tests.cancel();
+        } else if self.config.verification.speed_test_secs > 0.0 {
+            self.ask(|run, owners| owners.speed_tests.take_steps(run, record));
+            let (run, owners) = self.split();
+            owners.speed_tests.start(run, &record.beacon.proposer);
         }
     }
 
-    /// Notes which members of the state `base` have missed an idle round (R31).
-    fn count_presence(&mut self, record: &Record, base: &Self) {
-        for id in base.active() {
-            if let Some(member) = self.member_mut(&id) {
-                let present = contribution_of(&record.contributions, &id);
-                member.missed_rounds = present.map_or(member.missed_rounds.saturating_add(1), |_| 0);
-            }
+    /// Makes contested points final once their branch is (R21).
+    fn end_contested_time(&mut self, record: &Record) {
+        let (run, owners) = self.split();
+        if let Authority::Friends(friends) = owners.authority {
+            friends.end_contested_time(run, record);
+        }
+        if self.next.authority.contested().is_none() {
+            self.next.ledger.confirm_contested();
         }
     }
 
-    pub(super) fn change_members(
-        &mut self,
-        round: Round,
-        changes: &[&Change],
-        caretaker: Option<PeerId>,
-        config: &RunConfig,
-        notices: &mut Vec<Notice>,
-    ) {
-        let stays = self.last_member(changes).filter(|_| caretaker.is_none());
-
-        if let Some(id) = caretaker {
-            self.appoint_caretaker(id);
+    /// Lets points vest (become final) that are due (R29), and merges the ledger's entries for rounds that can no
+    /// longer be audited.
+    fn vest(&mut self) {
+        let (now, rewards) = (self.now, &self.config.rewards);
+        let (run, owners) = self.split();
+        if !owners.audits.are_open() && !owners.sums.are_open() {
+            owners.statements.settle_early(run);
         }
-        for change in changes {
-            match change {
-                Change::Join(join, id, _) => {
-                    self.note_addresses(*id, join);
-                    if let Some(member) = self.member_mut(id).filter(|one| one.status != MemberStatus::Inactive) {
-                        // Only the address changes. The member's earlier requests are too old from now on.
-                        member.joined = round.next();
-                        continue;
-                    }
-                    self.take_seat(join, *id);
-                    self.admit(*id, join.vrf_key, round.next(), config.verification.accumulator_zero);
-                    if join.visit().is_some() || !self.is_stranger(id) {
-                        self.trust(*id);
-                    }
-                    notices.push(Notice::Joined(*id, round));
-                }
-                Change::Leave(_, id, _) if stays == Some(*id) => {
-                    // The member counts as having joined again, so that nobody can use its request a second time.
-                    if let Some(member) = self.member_mut(id) {
-                        member.joined = round.next();
-                    }
-                }
-                Change::Leave(_, id, _) => {
-                    self.deactivate(id);
-                    if let Some(member) = self.member_mut(id) {
-                        member.missed_rounds = HAS_LEFT;
-                    }
-                    notices.push(Notice::Left(*id, round));
-                }
-                Change::Evict(id) => {
-                    self.deactivate(id);
-                    notices.push(Notice::Evicted(*id, round));
-                }
-            }
-        }
-        self.forget_members(config, self.idle_after(config).unwrap_or(round));
-    }
-
-    /// If a record would remove all members that have worked, returns the one that stays: the member with the most weight
-    /// among those that asked to leave. Otherwise the run would have no members, or belong to keys that cost nothing.
-    pub(super) fn last_member(&self, changes: &[&Change]) -> Option<PeerId> {
-        let changes = || changes.iter().copied();
-        let has_worked = |id: &PeerId| self.is_established(id) || self.trusted_tokens(id) > 0;
-        let anybody_has_worked = self.active().any(|id| has_worked(&id));
-        let can_continue = |id: &PeerId| self.is_active(id) && (has_worked(id) || !anybody_has_worked);
-        let is_removed =
-            |id: PeerId| changes().any(|change| subject(change) == id && !matches!(change, Change::Join(..)));
-        if !self.active().filter(can_continue).all(is_removed) {
-            return None;
-        }
-        let voters = self.voters();
-        let leaves = changes().filter(|one| matches!(one, Change::Leave(..)));
-        let leaving = leaves.map(subject).filter(can_continue);
-        leaving.max_by_key(|id| voters.weight_of(id))
-    }
-
-    /// Removes former members once their work no longer matters for weights or audits. Keys cost nothing, so peers that
-    /// join and leave without working must leave nothing behind. An account stays only if it contains more than
-    /// addresses, and a banned member stays in the list only if it has such an account.
-    fn forget_members(&mut self, config: &RunConfig, round: Round) {
-        // Work can be audited for `verdict_rounds`. A dispute may begin in the last of these, and lasts up to
-        // `verdict_rounds` more.
-        let disputed = config.verification.verdict_rounds.saturating_mul(2).saturating_add(1);
-        let (horizon, stalled) = (self.remembered_rounds(config).max(disputed), self.stalled_voters());
-        let mut members = std::mem::take(&mut self.agreed.members);
-        let forgotten = |member: &mut Member| {
-            if member.status == MemberStatus::Active {
-                return false;
-            }
-            member.work.retain(|(at, _)| at.0 + horizon > round.0);
-            // A signer that has left stays until a statement has replaced it.
-            let is_signer = member.has_left() && self.agreed.statements.is_signer(&member.id);
-            !is_signer
-                && !stalled.contains(&member.id)
-                && member.work.is_empty()
-                && (member.status == MemberStatus::Inactive
-                    || self.ledger.is_unused(&member.id)
-                    || self.leaves_nothing(config, member))
+        // At the end of a run, all points are due at once (R31). Later changes of the voters let no further ones vest.
+        let is_end = match owners.statements.settles_in(run) {
+            Some(last) if now > last => return,
+            last => last == Some(now),
         };
-        let gone: Vec<Member> = members.extract_if(.., forgotten).collect();
-        self.agreed.members = members;
-        let (void, kept): (Vec<Member>, Vec<Member>) =
-            gone.into_iter().partition(|one| self.leaves_nothing(config, one));
-        void.iter().for_each(|member| self.ledger.discard(&member.id));
-        kept.iter().for_each(|member| self.ledger.forget_unused(&member.id));
-        self.update_standings(&kept, &void);
-    }
-
-    /// The number of rounds for which a member's work is remembered: as long as it gives weight or can be audited.
-    fn remembered_rounds(&self, config: &RunConfig) -> u64 {
-        let weighs = config.membership.weight_delay + self.weight_window(config) + 1;
-        weighs.max(config.verification.verdict_rounds + 1)
-    }
-
-    pub(super) fn note_addresses(&mut self, id: PeerId, join: &Join) {
-        let account = self.ledger.open(id);
-        (account.address, account.signer) = (guests::payout_address(join), join.signer);
-    }
-
-    pub(super) fn admit(&mut self, id: PeerId, vrf_key: [u8; 32], from: Round, zero: Hash) {
-        if let Some(member) = self.member_mut(&id) {
-            (member.status, member.vrf_key, member.joined, member.missed_rounds) =
-                (MemberStatus::Active, vrf_key, from, 0);
-            member.speed = MEAN_SPEED;
-            return;
-        }
-        let member = Member {
-            id,
-            vrf_key,
-            status: MemberStatus::Active,
-            joined: from,
-            genesis_tokens: 0,
-            weightless_until: Round(0),
-            work: Vec::new(),
-            confirmed_tokens: self.standing(id).confirmed_tokens,
-            speed: MEAN_SPEED,
-            missed_rounds: 0,
-            accumulator: zero,
-            proven_speed: 0,
-            speed_test_failed: false,
+        let needed = |one: &Account| match !is_end && vesting::lacks_work(run, one) {
+            true => u32::MAX,
+            false => vesting::needed_proofs(run, one),
         };
-        let at = self.agreed.members.partition_point(|other| other.id < id);
-        self.agreed.members.insert(at, member);
+        let waiting = run.ledger.accounts().filter(|account| !account.provisional.is_empty());
+        let needed: BTreeMap<PeerId, u32> = waiting.map(|one| (one.id, needed(one))).collect();
+        let contested_from = owners.authority.contested().map(|contested| contested.from);
+        let settled = owners.audits.oldest_in_question(run);
+
+        let due = if is_end { Round(u64::MAX) } else { now };
+        self.next.ledger.merge_grants(rewards, settled, contested_from);
+        self.next
+            .ledger
+            .vest(rewards, due, contested_from, |id| needed.get(id).copied().unwrap_or(0));
     }
 
-    pub(super) fn deactivate(&mut self, id: &PeerId) {
-        // A member that this record bans stays banned, even if the record has its leave request, too.
-        if let Some(member) = self
-            .member_mut(id)
-            .filter(|member| member.status == MemberStatus::Active)
+    /// Sets the voters of the next record (R5, R52).
+    fn choose_voters(&mut self, is_amended: bool) {
+        let (run, owners) = self.split();
+        match owners.authority {
+            Authority::Friends(friends) => friends.follow_stall(run),
+            Authority::Validators(validators) if is_amended => validators.replace(&run.settings().steering.validators),
+            Authority::Validators(_) => {}
+        }
+        self.next.update_voters(self.config);
+    }
+
+    /// Sets the size for the next round (R34).
+    fn follow_size(&mut self) {
+        let run = self.run();
+        let working = run.members.working(self.now).count() as u64;
+        if !run.is_idle()
+            && let Some(charter) = run.charter.resized(self.config, run.next_round(), working)
         {
-            member.status = MemberStatus::Inactive;
-            member.genesis_tokens = 0;
+            self.next.charter = Arc::new(charter);
         }
     }
 
-    /// Marks a member as banned, so that it can never take part again.
-    pub(super) fn ban(&mut self, id: &PeerId) {
-        if let Some(member) = self.member_mut(id) {
-            member.status = MemberStatus::Banned;
-        }
+    /// Counts signatures, opens the next statement (R30), and ends the run when that is due (R31).
+    fn update_statements(&mut self, record: &Record) {
+        let signers: Vec<PeerId> = record.signatures().map(|(id, _)| id).collect();
+        let before = &self.before.statements;
+        let (
+            run,
+            Owners {
+                authority, statements, ..
+            },
+        ) = self.split();
+        let deciders = Deciders { run, authority };
+        statements.update(deciders, &signers);
+        statements.approach_end(deciders, before);
     }
-}
 
-/// Returns a function that gives the number of batches counted for a member. A batch has `batch` tokens.
-pub(super) fn done_batches(batch: u64, contributions: &[Contribution]) -> impl Fn(&PeerId) -> u64 {
-    move |id| contribution_of(contributions, id).map_or(0, |one| one.commit.tokens / batch)
-}
-
-/// Finds a member's contribution. `contributions` must be sorted by member.
-pub(super) fn contribution_of<'a>(contributions: &'a [Contribution], id: &PeerId) -> Option<&'a Contribution> {
-    let at = contributions.binary_search_by_key(id, |one| one.member).ok()?;
-    contributions.get(at)
-}
-
-/// The member that joins, leaves or is evicted. A record has at most one change for each member.
-pub fn subject(change: &Change) -> PeerId {
-    match change {
-        Change::Join(_, id, _) | Change::Leave(_, id, _) | Change::Evict(id) => *id,
+    /// Lets an owner act, and carries out its outcomes.
+    fn ask(&mut self, act: impl FnOnce(RunView<'_>, Owners<'_>) -> Vec<Outcome>) {
+        let (run, owners) = self.split();
+        let outcomes = act(run, owners);
+        self.carry_out(outcomes);
     }
 }

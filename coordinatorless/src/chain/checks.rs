@@ -6,6 +6,5 @@ pub(crate) mod leaves;
 pub mod lottery;
 pub(super) mod open_audits;
 pub(super) mod open_tests;
-mod selection;
 pub mod speed_tests;
 pub mod trace_proof;

@@ -5,7 +5,7 @@
 //! | commits | [`COMMIT_BYTES`]: a run admits only as many members as fit ([`max_members`]) |
 //! | sums (R35) | their number and length; such a round's commits have one shard, which leaves the room |
 //! | requeued and dropped batches | [`MAX_RANGES`]: a round assigns no more ranges |
-//! | changes, evidence, speed tests | their numbers ([`Limits`]) |
+//! | changes, evidence, speed tests | their numbers |
 //! | verdicts | their number, and the room that is left; the others wait for the next record |
 //! | a recovered record (R20) | [`RECOVERY_BYTES`], which every other record leaves free |
 //!
@@ -14,11 +14,9 @@
 //! A record has 1 MiB. With 1,000 members, the verdicts on a tenth of the work fall behind if rounds have more than
 //! about 200 steps.
 
-use super::membership::members::{MAX_MEMBERS, MemberStatus};
-use super::state::ChainState;
-use super::validators::Validators;
-use crate::config::RunConfig;
+use super::membership::members::{MAX_MEMBERS, Members};
 use crate::evm::EvmSignature;
+use crate::types::admission::SignedApplication;
 use crate::types::*;
 use crate::wire::{Canonical, MAX_RECORD};
 
@@ -45,66 +43,17 @@ const FULL_SHARD: u64 = 3 << 20;
 /// Maximum number of shards in a commit of any run.
 const MAX_SHARDS: usize = 4096;
 
-/// The numbers of entries that the next record may have.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Limits {
-    /// Joins, leaves and evictions together.
-    pub changes: usize,
-    pub verdicts: usize,
-    /// Verdicts with a replay proof.
-    pub replayed: usize,
-}
-
-impl ChainState {
-    /// Returns the limits of the next record. It may have a replay proof for each member, and may double their number.
-    /// Members that missed their last round count against that, so keys that join and do nothing soon come in as slowly
-    /// as in a small run.
-    pub(crate) fn limits(&self, config: &RunConfig) -> Limits {
-        let members = self.agreed.members.iter();
-        let active = members.filter(|member| member.status == MemberStatus::Active);
-        let (all, absent) = (
-            active.clone().count(),
-            active.filter(|one| one.missed_rounds > 0).count(),
-        );
-        let replayed = all.max(MAX_REPLAYED);
-        // A full run keeps room for two changes, so that members can leave and be evicted.
-        let places = self.max_commits(config).saturating_sub(all).max(2);
-        // Each validator may have to report every claim of a round (R56).
-        let claims = self.agreed.auditable_rounds.iter().map(|one| one.work.len()).max();
-        let reports = Validators::of(self).map_or(0, |validators| validators.count() * claims.unwrap_or(0));
-        Limits {
-            changes: all
-                .saturating_sub(2 * absent)
-                .clamp(MAX_CHANGES, MOST_CHANGES)
-                .min(places),
-            verdicts: replayed + MAX_VERDICTS - MAX_REPLAYED + reports,
-            replayed,
-        }
-    }
-
-    /// The most shards that a commit to the next round may list.
-    pub(super) fn max_shards(&self, config: &RunConfig) -> usize {
-        max_shards(self.longest_contribution(config))
-    }
-
-    /// The number of commits that fit into the next record.
-    pub(super) fn max_commits(&self, config: &RunConfig) -> usize {
-        max_commits(self.longest_contribution(config))
-    }
-
-    /// The number of active members at which the next record admits nobody.
-    pub(super) fn max_members(&self, config: &RunConfig) -> usize {
-        max_members(self.longest_contribution(config))
-    }
-
-    /// The bytes for whose shards a commit has room. If the run sums by slice, a commit lists only the index of its pieces.
-    fn longest_contribution(&self, config: &RunConfig) -> u64 {
-        let (charter, round) = (self.charter(), self.agreed.round.next());
-        match charter.slicing(config, round) {
-            Some(_) => 0,
-            None => charter.max_contribution_bytes(config, round),
-        }
-    }
+/// Returns the number of joins, leaves and evictions that the next record may have. They may double the number of members.
+/// Members that missed their last round count against that, so keys that join and do nothing soon come in as slowly
+/// as in a small run.
+pub(super) fn max_changes(members: &Members, max_commits: usize) -> usize {
+    let all = members.active().count();
+    let absent = members.iter().filter(|one| one.is_active() && one.missed_rounds > 0);
+    // A full run keeps room for two changes, so that members can leave and be evicted.
+    let places = max_commits.saturating_sub(all).max(2);
+    all.saturating_sub(2 * absent.count())
+        .clamp(MAX_CHANGES, MOST_CHANGES)
+        .min(places)
 }
 
 /// Returns the number of members at which a run is full, if its contributions have at most so many bytes. One commit is
@@ -165,7 +114,7 @@ pub(super) fn shorten(record: &mut Record) {
         return;
     }
     let verdicts = std::mem::take(&mut record.verdicts);
-    while room(record).is_none() && record.halve_applications() {}
+    while room(record).is_none() && halve_applications(record) {}
     if room(record).is_none() {
         record.changes.retain(Change::counts_sums);
         (record.evidence, record.speeds) = Default::default();
@@ -179,6 +128,19 @@ pub(super) fn shorten(record: &mut Record) {
     });
     places.sort_unstable();
     record.verdicts = places.into_iter().map(|at| verdicts[at].clone()).collect();
+}
+
+/// Keeps the half of a record's applications with the most work. Returns `false` if there are none.
+pub(super) fn halve_applications(record: &mut Record) -> bool {
+    record.changes.iter_mut().any(|change| match change {
+        Change::Applications(all) if !all.is_empty() => {
+            all.sort_by_key(SignedApplication::rank);
+            all.truncate(all.len() / 2);
+            all.sort_by_key(|one| one.applicant);
+            true
+        }
+        _ => false,
+    })
 }
 
 /// Returns the bytes with which the first record of a branch carries the record `old` (R20). They leave out the lists

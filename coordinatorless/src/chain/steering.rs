@@ -1,7 +1,8 @@
 //! Amendments, and the settings that follow from them.
 
 pub mod amendments;
-pub(super) mod batches;
+mod batches;
 pub mod charter;
 mod decoded;
+pub(super) mod enactment;
 pub mod sets;

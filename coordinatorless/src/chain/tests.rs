@@ -101,7 +101,10 @@ impl Run {
             trace_root: trace_of(self.keys[member].id()).root(),
             accumulator_before: self.chain.member(&self.keys[member].id()).unwrap().accumulator,
             accumulator_after: Hash::of(&[member as u8, self.chain.agreed.round.0 as u8]),
-            statement_signature: self.chain.sign_statement(&self.config, &self.keys[member]),
+            statement_signature: self
+                .chain
+                .statements
+                .sign(self.chain.view(&self.config), &self.keys[member]),
         }
     }
 
@@ -166,7 +169,7 @@ impl Run {
 
     /// All selected auditors of the last round, each with the member that it audits and the proof of selection.
     fn selected_auditors(&self) -> Vec<(usize, PeerId, SortitionProof)> {
-        let auditable = self.chain.agreed.auditable_rounds.last().unwrap();
+        let auditable = self.chain.audits.rounds().last().unwrap();
         let mut all = Vec::new();
         for (by, keys) in self.keys.iter().enumerate() {
             for member in self.keys.iter().map(Keys::id) {
@@ -248,7 +251,7 @@ impl Run {
             ..self.record()
         };
         self.advance(&record);
-        let open = self.chain.agreed.disputes.last().unwrap().clone();
+        let open = self.chain.audits.disputes().last().unwrap().clone();
         assert_eq!((open.member, open.accuser), (member, self.keys[by].id()));
         let missing: Vec<PeerId> = self
             .missing_voters(&open)
@@ -268,7 +271,7 @@ impl Run {
     fn prove_all(&mut self) {
         for keys in &self.keys {
             for _ in 0..crate::chain::ledger::REQUIRED_PROOFS {
-                self.chain.ledger.prove(keys.id());
+                self.chain.ledger.count_match(keys.id(), false);
             }
         }
     }
@@ -299,7 +302,7 @@ fn a_record_that_follows_the_rules_counts_work_and_grants_points() {
     let record = run.record();
     run.advance(&record);
     let batch = run.config.data.batch_tokens();
-    assert_eq!(run.chain.agreed.tokens, 4 * batch);
+    assert_eq!(run.chain.batches.tokens(), 4 * batch);
     for keys in &run.keys {
         let account = run.chain.ledger.get(&keys.id()).unwrap();
         assert_eq!(
@@ -308,8 +311,8 @@ fn a_record_that_follows_the_rules_counts_work_and_grants_points() {
         );
     }
     // 60 batches were assigned and four done, so 56 are assigned again first.
-    let waiting: u64 = run.chain.agreed.retry_queue.iter().map(|range| range.len).sum();
-    assert_eq!((run.chain.agreed.next_batch, waiting), (60, 56));
+    let waiting: u64 = run.chain.batches.retry_queue().iter().map(|range| range.len).sum();
+    assert_eq!((run.chain.batches.next_batch(), waiting), (60, 56));
     assert_eq!(ChainState::from_bytes(&run.chain.to_bytes()).unwrap(), run.chain);
 }
 
@@ -345,6 +348,16 @@ fn every_broken_rule_is_named() {
     assert!(broken(&|r| r.beacon.output[0] ^= 1).contains("invalid proof"));
     assert!(broken(&|r| r.beacon.proposer = PeerId([9; 32])).starts_with("beacon proposer"));
     assert!(broken(&|r| r.changes.push(Change::Evict(r.contributions[0].member))).contains("contributed recently"));
+    assert!(broken(&|r| r.changes.push(Change::Reports(Vec::new()))).contains("empty list"));
+    assert!(broken(&|r| r.changes = vec![Change::Caretaker(PeerId::default()); 2]).contains("repeated"));
+    let released = ReleasedJoin {
+        slot: good.slot,
+        vrf_key: [0; 32],
+        signer: Address::default(),
+        payout_address: String::new(),
+    };
+    let released = Change::Released(released, PeerId::default(), Signature([0; 64]));
+    assert!(broken(&|r| r.changes.push(released.clone())).contains("only a release"));
 }
 
 #[test]
@@ -404,10 +417,11 @@ fn a_member_that_rejoins_needs_its_former_vrf_key() {
             vrf_key,
             signer: Address::default(),
             payout_address: String::new(),
+            guest: None,
         };
         let signed = run.keys[0].sign(&Body::Join(join.clone()));
-        let change = Change::Join(join, signed.signer, signed.signature);
-        run.chain.check_change(&run.config, &change, SCHEME)
+        let change = Change::Join(Box::new(join), signed.signer, signed.signature);
+        run.chain.rules(&run.config, SCHEME).check_change(&change)
     };
     assert!(back([7; 32]).unwrap_err().to_string().contains("another VRF key"));
     assert!(back(VrfKeys::derive(&run.keys[0]).public()).is_ok());
@@ -438,9 +452,10 @@ fn a_new_member_trains_in_the_next_round_and_votes_later() {
         vrf_key: VrfKeys::derive(&newcomer).public(),
         signer: Address::default(),
         payout_address: "0xabc".into(),
+        guest: None,
     };
     let signed = newcomer.sign(&Body::Join(join.clone()));
-    let change = Change::Join(join, newcomer.id(), signed.signature);
+    let change = Change::Join(Box::new(join), newcomer.id(), signed.signature);
     let record = run.record_of(Vec::new(), vec![change.clone()], Vec::new());
     run.advance(&record);
     assert!(run.chain.assignment(&run.config).quota(&newcomer.id()) > 0);
@@ -460,17 +475,18 @@ fn requests_with_the_largest_round_are_refused_without_an_overflow() {
     let leave = Leave { slot };
     let signed = run.keys[0].sign(&Body::Leave(leave.clone()));
     let change = Change::Leave(leave, signed.signer, signed.signature);
-    assert!(run.chain.check_change(&run.config, &change, SCHEME).is_err());
+    assert!(run.chain.rules(&run.config, SCHEME).check_change(&change).is_err());
     let newcomer = Keys::new([51; 32], SCHEME);
     let join = Join {
         slot,
         vrf_key: [0; 32],
         signer: Address::default(),
         payout_address: String::new(),
+        guest: None,
     };
     let signed = newcomer.sign(&Body::Join(join.clone()));
-    let change = Change::Join(join, signed.signer, signed.signature);
-    assert!(run.chain.check_change(&run.config, &change, SCHEME).is_err());
+    let change = Change::Join(Box::new(join), signed.signer, signed.signature);
+    assert!(run.chain.rules(&run.config, SCHEME).check_change(&change).is_err());
 }
 
 /// Two votes of a member for one slot.
@@ -512,7 +528,12 @@ fn a_double_voter_loses_its_weight_until_it_has_worked_again() {
     assert_eq!((account.provisional_points(), account.slashed), (2 * batch, 0));
     assert!(run.chain.assignment(&run.config).quota(&culprit) > 0);
     // The same evidence cannot take the member's weight a second time.
-    let again = run.chain.check_evidence(&evidence, SCHEME).unwrap_err().to_string();
+    let again = run
+        .chain
+        .rules(&run.config, SCHEME)
+        .check_evidence(&evidence)
+        .unwrap_err()
+        .to_string();
     assert!(again.contains("no weight already"), "{again}");
     let delay = run.config.membership.weight_delay;
     for at in 0..delay {
@@ -531,7 +552,7 @@ fn the_weights_that_stay_after_a_pause_follow_penalties() {
     }
     let evidence = two_votes(&run, 2, run.chain.next_slot());
     run.advance(&with_evidence(&run, vec![evidence]));
-    assert!(run.chain.charter().resumed_in().is_some());
+    assert!(run.chain.charter.resumed_in().is_some());
     assert_eq!(run.chain.voters().weight_of(&run.keys[2].id()), 0);
 }
 
@@ -578,6 +599,11 @@ fn a_record_with_invalid_evidence_is_refused() {
     let mut old = Run::new();
     old.chain = run.chain.clone();
     old.chain.agreed.round = Round(200);
-    let error = old.chain.check_evidence(&good, SCHEME).unwrap_err().to_string();
+    let error = old
+        .chain
+        .rules(&old.config, SCHEME)
+        .check_evidence(&good)
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("too old"), "{error}");
 }

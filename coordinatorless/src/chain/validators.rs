@@ -1,4 +1,4 @@
-//! Runs with validators (R52): a few named members keep the records, audit and sign, and all others only train.
+//! The owner of what only a run with validators has (R52). A few named members keep the records, audit and sign, and all others only train.
 //!
 //! Each validator has one vote, whatever its work or its hours. The run halts without a quorum, so every record is final at once.
 //! Such a run has an entry test for strangers, but no frozen weights or hand-overs.
@@ -14,57 +14,74 @@
 //! | `disputes` | who decides an accusation |
 
 mod disputes;
-pub(super) mod escrow;
+pub mod escrow;
 mod list;
-mod openings;
+pub(crate) mod openings;
 
-use super::state::ChainState;
-use crate::types::PeerId;
+use rkyv::{Archive, Deserialize, Serialize};
 
-/// The validators after one state of the chain. They are the voters of the next record.
-#[derive(Clone, Copy)]
-pub struct Validators<'a>(&'a ChainState);
+use crate::types::{PeerId, Round};
 
-impl<'a> Validators<'a> {
-    /// Returns `None` in a run without validators.
-    pub fn of(chain: &'a ChainState) -> Option<Self> {
-        chain.ledger.has_validators().then_some(Self(chain))
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct Validators {
+    /// The voters of the next record, sorted.
+    list: Vec<PeerId>,
+    plans: Vec<AuditPlan>,
+}
+
+/// The audits of one round that can still be audited.
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+struct AuditPlan {
+    round: Round,
+    /// For each claim of the round, the chance with which each validator replays it.
+    chances: Vec<u32>,
+    /// One entry for each report that a member has not opened this round.
+    unopened: Vec<PeerId>,
+}
+
+impl Validators {
+    pub(super) fn new(list: &[PeerId]) -> Self {
+        let mut validators = Self {
+            list: Vec::new(),
+            plans: Vec::new(),
+        };
+        validators.replace(list);
+        validators
     }
 
-    /// Whether the run has validators.
-    pub fn exist(chain: &ChainState) -> bool {
-        chain.ledger.has_validators()
-    }
-
-    /// Whether the run has validators, and this key is one.
-    pub fn include(chain: &ChainState, id: &PeerId) -> bool {
-        Validators::of(chain).is_some_and(|all| all.ids().any(|one| one == *id))
+    /// Takes the list from a run's settings, unless it is empty.
+    pub(super) fn replace(&mut self, list: &[PeerId]) {
+        if !list.is_empty() {
+            self.list = list.to_vec();
+            self.list.sort();
+        }
     }
 
     /// The ids, sorted.
-    pub fn ids(self) -> impl Iterator<Item = PeerId> + 'a {
-        self.0.agreed.weights.iter().map(|(id, _)| *id)
+    pub fn ids(&self) -> impl Iterator<Item = PeerId> + '_ {
+        self.list.iter().copied()
     }
 
-    pub fn count(self) -> usize {
-        self.0.agreed.weights.len()
+    pub fn count(&self) -> usize {
+        self.list.len()
+    }
+
+    /// Each validator has one vote.
+    pub(super) fn weights(&self) -> Vec<(PeerId, u64)> {
+        self.ids().map(|id| (id, 1)).collect()
     }
 
     /// The fewest validators that decide a record, an amendment or a statement: more than two thirds.
-    pub fn quorum(self) -> usize {
+    pub fn quorum(&self) -> usize {
         2 * self.count() / 3 + 1
     }
 
     /// Returns the validators that are not `is_present`, if the run waits for them.
-    pub fn awaited(self, is_present: impl Fn(&PeerId) -> bool) -> Vec<PeerId> {
+    pub fn awaited(&self, is_present: impl Fn(&PeerId) -> bool) -> Vec<PeerId> {
         let missing: Vec<PeerId> = self.ids().filter(|id| !is_present(id)).collect();
         match self.count() - missing.len() < self.quorum() {
             true => missing,
             false => Vec::new(),
         }
-    }
-
-    pub(super) fn chain(self) -> &'a ChainState {
-        self.0
     }
 }

@@ -13,11 +13,10 @@ use rand::seq::SliceRandom;
 use tokio::task::JoinHandle;
 
 use crate::chain::ChainState;
-use crate::chain::border::name_message;
 use crate::names::{Name, Names, SignedName};
 use crate::net::Net;
-use crate::types::{Hash, PeerId, Round, RunId, Signature};
-use crate::wire::{Keys, Scheme, Signed};
+use crate::types::{Hash, NameClaim, PeerId, Round, RunId, Signature};
+use crate::wire::{Body, Keys, Scheme, Signed};
 
 const REPEAT_EVERY: Duration = Duration::from_secs(600);
 /// The shortest time between two writes of the file, however often a member changes its name.
@@ -52,7 +51,8 @@ impl Naming {
             ..Self::default()
         };
         let former = naming.names.0.get(&keys.id());
-        if former.map(|former| former.name.clone()).unwrap_or_default() != name {
+        let is_signed = former.is_none_or(|former| stored_message(run, keys.id(), former).is_some());
+        if !is_signed || former.map(|former| former.name.clone()).unwrap_or_default() != name {
             // The clock orders the names if the file was lost, and the file if the clock was set back.
             let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
             let next = former.map_or(0, |former| former.version.saturating_add(1));
@@ -135,15 +135,7 @@ impl Naming {
         chosen.retain(|(id, _)| **id == me || !alive.contains(id));
         chosen.shuffle(&mut rand::rng());
         chosen.sort_by_key(|(id, _)| Reverse(**id == me));
-        let frame = |(id, one): (&PeerId, &SignedName)| {
-            let message = Signed {
-                signer: *id,
-                body: name_message(run, one.version, &one.name),
-                signature: Signature(std::array::from_fn(|i| one.signature[i / 32].0[i % 32])),
-            };
-            // The file may be damaged, and others count a wrong signature against the sender.
-            message.verify(Scheme::Ed25519).ok().map(|()| message.to_frame().into())
-        };
+        let frame = |(id, one): (&PeerId, &SignedName)| Some(stored_message(run, *id, one)?.to_frame().into());
         chosen.into_iter().take(1 + PASSED_ON).filter_map(frame).collect()
     }
 
@@ -181,6 +173,22 @@ impl Naming {
     }
 }
 
+fn name_message(run: RunId, version: u64, name: &impl ToString) -> Body {
+    let name = name.to_string();
+    Body::Name(NameClaim { run, version, name })
+}
+
+/// Returns the message with a stored name, unless its signature is damaged or is that of a release. Others count a wrong signature
+/// against the sender.
+fn stored_message(run: RunId, id: PeerId, stored: &SignedName) -> Option<Signed> {
+    let message = Signed {
+        signer: id,
+        body: name_message(run, stored.version, &stored.name),
+        signature: Signature(std::array::from_fn(|i| stored.signature[i / 32].0[i % 32])),
+    };
+    message.verify(Scheme::Ed25519).is_ok().then_some(message)
+}
+
 /// Returns whether a peer is a member, and its counted tokens. A stranger has neither.
 fn standing(chain: &ChainState, id: &PeerId) -> (bool, u64) {
     (
@@ -192,7 +200,6 @@ fn standing(chain: &ChainState, id: &PeerId) -> (bool, u64) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::chain::border::Message;
     use crate::chain::tests::Run;
 
     fn signed(keys: &Keys, run: RunId, version: u64, text: &str) -> Signed {
@@ -200,7 +207,10 @@ mod tests {
     }
 
     fn hear(naming: &mut Naming, chain: &ChainState, signed: &Signed) {
-        let Ok(Message::Name(version, text)) = Message::read(signed) else {
+        let Body::Name(NameClaim {
+            version, name: text, ..
+        }) = signed.body.clone()
+        else {
             panic!("no name")
         };
         naming.hear(chain, signed, version, &text);

@@ -25,7 +25,7 @@ impl Charters {
         let (mut all, branch) = (lock(&self.0), state.agreed.branch);
         all.retain(|(other, _)| *other != branch);
         all.truncate(BRANCHES - 1);
-        all.push_front((branch, state.charter()));
+        all.push_front((branch, state.charter.clone()));
     }
 
     /// Returns the charter of a branch. An unknown branch precedes the present one or has no record yet, so the present

@@ -25,8 +25,9 @@ use super::step::{Heard, Outputs, TestTask};
 use crate::chain::assignment::Assignment;
 use crate::chain::beacon::VrfKeys;
 use crate::chain::members::MemberStatus;
+use crate::chain::rules::Rules;
 use crate::chain::sums::seats::{SUMMERS, Seats};
-use crate::chain::{ChainState, NextState, RuleViolation, StateCache};
+use crate::chain::{ChainState, Deciders, NextState, RuleViolation, RunView, StateCache};
 use crate::config::{RunConfig, TypedSettings};
 use crate::evm::EvmSignature;
 use crate::notice::Notice;
@@ -100,10 +101,22 @@ impl Context {
         self.keys.id()
     }
 
+    pub fn view(&self) -> RunView<'_> {
+        self.chain.view(&self.config)
+    }
+
+    pub fn deciders(&self) -> Deciders<'_> {
+        self.chain.deciders(&self.config)
+    }
+
+    pub fn rules(&self) -> Rules<'_> {
+        self.chain.rules(&self.config, self.scheme)
+    }
+
     /// Returns this peer's signature of the open statement, if the chain waits for it and this peer agrees.
     pub fn statement_signature(&self) -> Option<Box<EvmSignature>> {
-        let signature = self.chain.sign_statement(&self.config, &self.keys)?;
-        (!self.chain.deciders().would_dispossess(&self.config, &self.me())).then_some(signature)
+        let signature = self.chain.statements.sign(self.view(), &self.keys)?;
+        (!self.chain.statements.would_dispossess(self.view(), &self.me())).then_some(signature)
     }
 
     /// The branch that this peer is on, and the round to be decided next.
@@ -123,7 +136,7 @@ impl Context {
     /// Whether this peer is no member, or is on a contested branch without any of the voters from before. It then takes
     /// records from strangers too, because it may know none of the run's current members.
     pub fn is_outside(&self) -> bool {
-        let contested = self.chain.agreed.contested.as_ref();
+        let contested = self.chain.authority.contested();
         let lacks_voters = contested.is_some_and(|before| !before.weights.iter().any(|(id, _)| self.is_member(id)));
         !self.is_member(&self.me()) || lacks_voters
     }
@@ -160,7 +173,7 @@ impl Context {
     /// Whether this peer has done all rounds that it was started for. Idle rounds do not count, so a peer that was
     /// started for more rounds than the run trains stays until the end.
     pub fn has_done_last_round(&self) -> bool {
-        let done = || self.chain.idle_after(&self.config).unwrap_or(self.chain.agreed.round);
+        let done = || self.view().idle_after().unwrap_or(self.chain.agreed.round);
         self.last_round.is_some_and(|last| done() >= last)
     }
 
@@ -383,7 +396,7 @@ impl Topology {
             // A lost quorum concerns all members: any of them may be a survivor.
             Body::Regroup(_) => None,
             // A steward may use the peer of any member.
-            _ if body.steers() => None,
+            Body::Amendment(_) | Body::Ballot(_) => None,
             _ => Some(mesh.voters.clone()),
         }
     }

@@ -353,7 +353,7 @@ impl Checker {
     /// Checks that messages cannot make a peer's state grow without bound.
     pub fn check_size(&mut self, peer: usize, state: &State) {
         self.count(BOUNDED);
-        let members = state.chain().agreed.members.len();
+        let members = state.chain().members.all().len();
         let (load, bound) = (state.load(), MAX_OTHER_ENTRIES + MAX_ENTRIES_PER_MEMBER * members);
         if load > bound {
             let trace = format!("expected at most {bound} entries, found {load}");
@@ -400,11 +400,11 @@ impl Checker {
             .flat_map(|one| &one.record.dropped)
             .map(|range| range.len)
             .sum();
-        let waiting: u64 = chain.agreed.retry_queue.iter().map(|range| range.len).sum();
-        if first_batch + counted + retired + waiting != chain.agreed.next_batch {
+        let waiting: u64 = chain.batches.retry_queue().iter().map(|range| range.len).sum();
+        if first_batch + counted + retired + waiting != chain.batches.next_batch() {
             let trace = format!(
                 "handed out {}, counted {counted}, retired {retired}, waiting {waiting}",
-                chain.agreed.next_batch
+                chain.batches.next_batch()
             );
             self.add_violation(COUNTED_ONCE, chain.agreed.round.0, vec![peer], trace);
         }
@@ -419,18 +419,23 @@ impl Checker {
         record: &Record,
         after: &ChainState,
     ) {
-        if !before.is_paused() && before.end_tokens(config).is_none_or(|end| before.model_tokens() < end) {
+        if !before.is_paused()
+            && before
+                .typed_settings(config)
+                .end_tokens
+                .is_none_or(|end| before.model_tokens() < end)
+        {
             return;
         }
         let round = record.slot.round.0;
         self.count(IDLE_UNPAID);
         let trained = |state: &ChainState| {
-            let rounds: u64 = state.ledger.accounts.iter().map(|account| account.rounds).sum();
-            (state.agreed.tokens, state.agreed.next_batch, rounds)
+            let rounds: u64 = state.ledger.accounts().map(|account| account.rounds).sum();
+            (state.batches.tokens(), state.batches.next_batch(), rounds)
         };
-        let is_paid = after.ledger.issued > before.ledger.issued;
-        let has_audits = !record.verdicts.is_empty() || !before.agreed.disputes.is_empty();
-        let has_speed_tests = after.is_idle(config) && !after.agreed.speed_tests.is_empty();
+        let is_paid = after.ledger.issued() > before.ledger.issued();
+        let has_audits = !record.verdicts.is_empty() || !before.audits.disputes().is_empty();
+        let has_speed_tests = after.is_idle(config) && !after.speed_tests.all().is_empty();
         if trained(before) != trained(after) || (is_paid && !has_audits) || has_speed_tests {
             let trace = format!(
                 "tokens, batches and paid rounds: {:?}, then {:?}",
@@ -444,16 +449,15 @@ impl Checker {
         }
         self.count(ALL_STATED);
         let root = points_tree(&final_points(&after.ledger)).root();
-        let stated = before.agreed.statements.open.as_ref().map(|open| open.statement.root);
+        let stated = before.statements.open().map(|open| open.statement.root);
         let proven = after
             .ledger
-            .accounts
-            .iter()
+            .accounts()
             .filter(|account| account.proofs >= REQUIRED_PROOFS);
         let left: u128 = proven
             .map(|account| account.provisional_points() + account.contested)
             .sum();
-        if stated != Some(root) || after.agreed.statements.accepted.0 != round || left > 0 {
+        if stated != Some(root) || after.statements.accepted().0 != round || left > 0 {
             let trace = format!("{left} proven points are not final, or no statement with the final ones was accepted");
             self.add_violation(ALL_STATED, round, vec![peer], trace);
         }

@@ -502,7 +502,7 @@ impl World {
                 } else {
                     self.scenario.rounds
                 };
-                match state.chain().end_tokens(&self.config) {
+                match state.chain().typed_settings(&self.config).end_tokens {
                     Some(_) => self.checker.check_ended(at, round, self.is_there(at)),
                     None => self.checker.check_progress(at, round, goal),
                 }
@@ -521,13 +521,17 @@ impl World {
                 }
                 if peer.disk.records.len() as u64 == round.0 {
                     let mut records = peer.disk.records.clone();
-                    let batch = state.chain().batch_tokens(&self.config);
+                    let batch = state.chain().view(&self.config).batch_tokens();
                     let gives_up = |one: Amendment| one.restore.is_some() || one.sets(keys::BATCH_SEQUENCES);
                     let last = records
                         .iter()
                         .rfind(|(_, one)| one.record.amendment().is_some_and(gives_up));
                     let from = last.map_or(Round(0), |(round, _)| *round);
-                    let first = peer.disk.states.get(&from).map_or(0, |state| state.agreed.next_batch);
+                    let first = peer
+                        .disk
+                        .states
+                        .get(&from)
+                        .map_or(0, |state| state.batches.next_batch());
                     let since = records.split_off(&from.next());
                     self.checker.check_batches(at, state.chain(), &since, (first, batch));
                 }
@@ -579,7 +583,7 @@ impl World {
             return true;
         };
         let (chain, config) = (state.chain(), &self.config);
-        if chain.end_tokens(config).is_none() {
+        if chain.typed_settings(config).end_tokens.is_none() {
             return chain.agreed.round.0 >= self.scenario.rounds;
         }
         let mut others = (0..self.peers.len())

@@ -7,6 +7,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::evm::{Address, EvmSignature};
+use crate::types::admission::{Proof, Roster, WINNERS};
+use crate::types::steering::Ballot;
 
 fn hash() -> impl Strategy<Value = Hash> {
     any::<[u8; 32]>().prop_map(Hash)
@@ -85,12 +87,13 @@ fn join() -> impl Strategy<Value = Join> {
         vrf_key,
         signer,
         payout_address,
+        guest: None,
     })
 }
 
 fn change() -> impl Strategy<Value = Change> {
     prop_oneof![
-        (join(), peer(), signature()).prop_map(|(join, peer, signature)| Change::Join(join, peer, signature)),
+        (join(), peer(), signature()).prop_map(|(join, peer, signature)| Change::Join(Box::new(join), peer, signature)),
         (slot(), peer(), signature()).prop_map(|(slot, peer, signature)| Change::Leave(
             Leave { slot },
             peer,
@@ -253,7 +256,71 @@ fn body() -> impl Strategy<Value = Body> {
         regroup().prop_map(Body::Regroup),
         evidence().prop_map(Body::Evidence),
         speed_claim().prop_map(Body::Speed),
+        (join(), hash(), peer(), signature(), 0..10_usize).prop_map(small_body),
     ]
+}
+
+/// One of the messages that consist of little more than a slot and a hash.
+fn small_body((join, hash, peer, signature, kind): (Join, Hash, PeerId, Signature, usize)) -> Body {
+    let (slot, run, slice) = (join.slot, join.slot.run, join.slot.view);
+    match kind {
+        0 => Body::Signature(StatementSignature {
+            slot,
+            signature: EvmSignature([hash.0[0]; 65]),
+        }),
+        1 => Body::Amendment(Box::new(Amendment {
+            run,
+            after: hash,
+            author: peer,
+            set: vec![(join.payout_address, "1".into())],
+            restore: None,
+            earliest: slot.round,
+            expires: slot.round,
+            reason: "why not".into(),
+        })),
+        2 => Ballot::new(hash, true).body(run),
+        3 => Body::Name(NameClaim {
+            run,
+            version: slot.round.0,
+            name: join.payout_address,
+        }),
+        4 => Body::Request(ProposalRequest { slot, record: hash }),
+        5 => Body::Sum(Sum {
+            slot,
+            slice,
+            model_root: hash,
+            members: MemberSet::new(9, |at| at > 2),
+            inputs: hash,
+            shards: vec![hash],
+            len: 1,
+        }),
+        6 => Body::Opinion(Opinion {
+            slot,
+            slice,
+            summer: peer,
+            blob: hash,
+            confirms: true,
+        }),
+        7 => Body::Report(Report::Verdict {
+            slot,
+            slice,
+            finding: Finding::Mismatch,
+        }),
+        8 => {
+            let proof = Proof {
+                rows: 1,
+                winners: [slot.round.0; WINNERS],
+            };
+            Body::Application(Box::new(Application { join, proof }))
+        }
+        _ => {
+            let roster = Roster {
+                salt: hash,
+                joins: vec![(join, peer, signature)],
+            };
+            Body::Roster(RosterMessage { run, roster })
+        }
+    }
 }
 
 fn keys(scheme: Scheme) -> Keys {

@@ -21,6 +21,7 @@ pub fn join(keys: &Keys, slot: Slot) -> Body {
         vrf_key: VrfKeys::derive(keys).public(),
         signer: Address::default(),
         payout_address: String::new(),
+        guest: None,
     })
 }
 

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use coordinatorless::chain::annex::{self, Kind};
 use coordinatorless::chain::lottery::{Proof, WINNERS};
 use coordinatorless::config::{QuorumLoss, RunConfig};
 use coordinatorless::node::Lottery;
 use coordinatorless::notice::Notice;
+use coordinatorless::types::admission::Application;
 use coordinatorless::types::{Join, PeerId, Slot};
 use coordinatorless::wire::Body;
 
@@ -68,8 +68,12 @@ async fn flood(seed: u32, victim: Arc<Peer>, sent: Arc<AtomicU64>) {
             vrf_key: [0; 32],
             signer: Default::default(),
             payout_address: String::new(),
+            guest: None,
         };
-        let body = Body::Join(annex::wrap(victim.run, Kind::Application, &(join, proof(999))));
+        let body = Body::Application(Box::new(Application {
+            join,
+            proof: proof(999),
+        }));
         if !link.say(&stranger.keys, &body).await || !link.say(&key(name), &body).await {
             return;
         }

@@ -3,7 +3,7 @@
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-use coordinatorless::chain::{ChainState, Contested, journal};
+use coordinatorless::chain::{ChainState, journal};
 use coordinatorless::config::{AgreedConfig, RunConfig};
 use coordinatorless::journal::stored::{Journal, complete};
 use coordinatorless::journal::{Cause, Entry, Note};
@@ -249,7 +249,9 @@ async fn a_peer_that_joins_from_a_state_reaches_the_roots_of_one_that_replays_ev
 async fn a_forged_state_is_refused() {
     let round = 1100 - past::lookback(&run());
     let mut forged = state(round).clone();
-    forged.ledger.open(keys().id()).vested += 1_000_000;
+    let mut redirected = run();
+    redirected.genesis[0].payout_address = "thief".into();
+    forged.ledger = ChainState::genesis(&redirected).ledger;
     let (founder, _ends) = Peer::founder(|store| {
         append(store, 1..=round, &forged);
         append(store, round + 1..=TIP - 60, state(TIP - 60));
@@ -267,11 +269,7 @@ async fn a_true_state_that_is_older_than_the_requested_one_is_refused() {
     // The founder believes in a contest that the records do not show, so it offers a state from before it.
     let round = 1100 - past::lookback(&run());
     let mut forged = state(round).clone();
-    forged.agreed.contested = Some(Contested {
-        from: Round(600 + past::lookback(&run())),
-        since: Round(round),
-        weights: Vec::new(),
-    });
+    forged.authority = state(599 + past::lookback(&run())).regrouped(&run(), 1, &[]).authority;
     let (founder, _ends) = Peer::founder(|store| {
         append(store, 1..=590, state(590));
         append(store, 591..=round, &forged);
@@ -331,7 +329,7 @@ async fn a_peer_returns_after_the_others_have_pruned_its_last_round() {
         let mut own = state(255).clone();
         own.ledger = ChainState::genesis(&config).ledger;
 
-        own.agreed.weights = vec![(keys().id(), 1), (large.net.id(), 3)];
+        own.votes = ChainState::genesis(&config).votes;
         append(&large.store, 1..=255, &own);
         join::agreed_config(&large.net, &ticket(1), &[keys().id()])
             .await

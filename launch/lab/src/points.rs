@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use anyhow::Result;
 use clap::Args;
-use coordinatorless::chain::ledger::Ledger;
+use coordinatorless::chain::ledger::{Account, Ledger};
 use coordinatorless::chain::statements::{FinalPoints, final_points, points_tree};
 use coordinatorless::types::{Hash, PeerId};
 use observer::output::file::FileKind;
@@ -53,17 +53,13 @@ pub fn run(args: &PointsArgs) -> Result<()> {
 
 /// A ledger in which every account has an address and final points.
 fn ledger(members: u32) -> Ledger {
-    let mut ledger = Ledger::default();
-    let mut ids: Vec<PeerId> = (0..members)
-        .map(|number| PeerId(Hash::of(&number.to_le_bytes()).0))
-        .collect();
-    ids.sort_unstable();
-    for id in ids {
-        let account = ledger.open(id);
-        account.address = format!("0x{}", &id.to_string()[..40]);
-        account.vested = u128::from(id.0[0]) + 1;
-    }
-    ledger
+    let account = |id: PeerId| Account {
+        address: format!("0x{}", &id.to_string()[..40]),
+        vested: u128::from(id.0[0]) + 1,
+        ..Account::new(id)
+    };
+    let ids = (0..members).map(|number| PeerId(Hash::of(&number.to_le_bytes()).0));
+    Ledger::of(0, ids.map(account).collect())
 }
 
 fn write(file: &Path, points: &[FinalPoints]) -> Result<()> {

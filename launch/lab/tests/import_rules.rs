@@ -38,6 +38,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "names",
             "config",
             "wire",
+            "released::entries",
             "pass",
             "ticket",
             "voters",
@@ -234,6 +235,24 @@ const WHOLES: &[(&str, &[&str], &[&str])] = &[
         &["driver.rs", "driver"],
     ),
     ("coordinatorless/src/protocol", &["State"], &["state"]),
+    // The parts are the owners of the chain's state.
+    (
+        "coordinatorless/src/chain",
+        &["ChainState", "Transition", "Rules"],
+        &[
+            "apply.rs",
+            "apply",
+            "rules.rs",
+            "state.rs",
+            "genesis.rs",
+            "gathering.rs",
+            "stored.rs",
+            "history",
+            "checks/trace_proof.rs",
+            "tests.rs",
+            "tests",
+        ],
+    ),
 ];
 
 /// Modules that a crate must not use. Audits get all data as bytes from their caller, so they need no network.
@@ -241,17 +260,6 @@ const NEVER: &[(&str, &[&str])] = &[("gradient-verify", &["coordinatorless::net"
 
 /// Each entry has some code, the folders in which it is forbidden, and the exceptions. Tests do not count.
 const CONFINED: &[(&str, &[&str], &[&str])] = &[
-    // Only the border knows how later kinds travel in released layouts.
-    (
-        "annex",
-        &[
-            "coordinatorless/src",
-            "gradient-verify/src",
-            "launch/src",
-            "launch/observer/src",
-        ],
-        &["chain/border", "chain.rs"],
-    ),
     // Only the migration knows the rules of released protocols.
     (
         "murmur_released",

@@ -6,7 +6,6 @@ use std::path::Path;
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::amendments::Amendment;
 use coordinatorless::config::RunConfig;
-use coordinatorless::internal::Validators;
 use coordinatorless::names::Names;
 use coordinatorless::types::PeerId;
 use serde::{Deserialize, Serialize};
@@ -37,9 +36,9 @@ pub fn of_amendment(
     ballots: &BTreeMap<PeerId, bool>,
     alive: &[PeerId],
 ) -> Vec<AwaitedMember> {
-    let (part, of) = chain.deciders().majority(config);
+    let (part, of) = chain.deciders(config).majority();
     let mut shares = BTreeMap::new();
-    for group in chain.deciders().groups(config, amendment) {
+    for group in chain.deciders(config).groups(amendment) {
         let weight = |ballot: Option<&bool>| -> u128 {
             let members = group.iter().filter(|(id, _)| ballots.get(id) == ballot);
             members.map(|(_, weight)| u128::from(*weight)).sum()
@@ -55,7 +54,7 @@ pub fn of_amendment(
             shares.extend(awaited.map(|(id, weight)| (*id, *weight as f64 / total as f64)));
         }
     }
-    let nominees = Validators::of(chain).map_or_else(Vec::new, |all| all.nominees(amendment));
+    let nominees = chain.validators().map_or_else(Vec::new, |all| all.nominees(amendment));
     heaviest_first(shares.into_iter().map(|(id, share)| {
         let is_absent = !alive.contains(&id);
         AwaitedMember {

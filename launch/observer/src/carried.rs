@@ -86,7 +86,7 @@ impl Carried {
     /// Adds the points of a run that hands over.
     pub fn add(&mut self, ledger: &Ledger) {
         let narrow = |points: u128| u64::try_from(points).unwrap_or(u64::MAX);
-        for account in ledger.members() {
+        for account in ledger.accounts() {
             let provisional = account.provisional_points().saturating_add(account.contested);
             if account.final_points() == 0 && provisional == 0 {
                 continue;

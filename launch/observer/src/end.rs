@@ -74,19 +74,19 @@ impl RunEnded {
         if !chain.has_ended(config) {
             return None;
         }
-        let trained = chain.idle_after(config)?;
+        let trained = chain.view(config).idle_after()?;
         let points = |part: fn(&Account) -> u128| chain.ledger.get(me).map_or(0, part).try_into().unwrap_or(u64::MAX);
         Some(Self {
             round: chain.agreed.round.0,
             trained_round: trained.0,
-            tokens: chain.agreed.tokens,
+            tokens: chain.batches.tokens(),
             points: points(Account::final_points),
             unproven_points: points(Account::provisional_points),
             contested: !chain.has_ended_for_good(config),
             model_root: model.filter(|(round, _)| *round > trained).map(|(_, root)| root),
             awaits_members: false,
             ruin: None,
-            repairs: repairs::of_charter(&chain.charter(), config),
+            repairs: repairs::of_charter(&chain.charter, config),
         })
     }
 

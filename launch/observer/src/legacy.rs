@@ -46,13 +46,13 @@ impl Legacy {
         (predecessor.run, predecessor.round, predecessor.record) = (agreed.run, agreed.round.0, agreed.record);
         predecessor.tokens = state.model_tokens();
         let own_rounds = state
-            .charter()
-            .training_round(state.idle_after(&first).unwrap_or(agreed.round));
+            .charter
+            .training_round(state.view(&first).idle_after().unwrap_or(agreed.round));
         predecessor.trained_rounds = own_rounds.saturating_add(earlier.map_or(0, |earlier| earlier.trained_rounds));
         let carried = earlier.map(|earlier| Carried::read(dir, &earlier)).transpose()?;
         Ok(Self {
             settings: Some(state.settings(&first).into_owned()),
-            is_contested: agreed.contested.is_some(),
+            is_contested: state.authority.contested().is_some(),
             banned: banned(&state),
             ..Self::with_points(predecessor, carried.unwrap_or_default(), &state.ledger)
         })
@@ -68,7 +68,7 @@ impl Legacy {
                 dir.path().display()
             )));
         };
-        let accounts = balances.ledger.accounts.iter();
+        let accounts = balances.ledger.accounts();
         let mut predecessor = Predecessor::default();
         (predecessor.run, predecessor.round, predecessor.record) = (settings.run, round.0, record);
         predecessor.tokens = accounts.fold(0, |sum, account| sum.saturating_add(account.tokens));
@@ -83,7 +83,7 @@ impl Legacy {
             predecessor,
             carried,
             settings: None,
-            is_contested: ledger.members().any(|account| account.contested > 0),
+            is_contested: ledger.accounts().any(|account| account.contested > 0),
             banned: Vec::new(),
         }
     }
@@ -92,11 +92,11 @@ impl Legacy {
 /// Returns the banned keys. The list of members forgets some of them, and the ledger marks only those with false work.
 fn banned(state: &ChainState) -> Vec<PeerId> {
     let members = state
-        .agreed
         .members
+        .all()
         .iter()
         .filter(|member| member.status == MemberStatus::Banned);
-    let convicts = state.ledger.members().filter(|account| account.convicted > Round(0));
+    let convicts = state.ledger.accounts().filter(|account| account.convicted > Round(0));
     members
         .map(|member| member.id)
         .chain(convicts.map(|account| account.id))

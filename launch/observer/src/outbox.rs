@@ -15,8 +15,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use coordinatorless::chain::amendments::Ballot;
+use coordinatorless::released::entries::steering_message;
 use coordinatorless::types::{Hash, PeerId, Round, RunId};
-use coordinatorless::wire::{Keys, Scheme, Signed};
+use coordinatorless::wire::{Body, Keys, Scheme, Signed};
 
 use crate::peer_dir::write_whole;
 
@@ -83,6 +84,7 @@ impl Outbox {
         let turn = fs::File::create(&path).and_then(|file| file.lock().map(|()| file));
         let _turn = turn.with_context(|| format!("cannot lock {}", path.display()))?;
         if let Some(yes) = self.vote(ballot.amendment, keys.id()) {
+            self.sign_again(keys)?;
             return Ok(yes);
         }
         let name = format!("{}.{}.ballot", ballot.amendment, keys.id());
@@ -99,8 +101,27 @@ impl Outbox {
 
     /// Returns whether the ballot of `signer` says yes, if there is one.
     pub fn vote(&self, id: Hash, signer: PeerId) -> Option<bool> {
-        let message = read(&self.0.join(format!("{id}.{signer}.ballot")))?;
-        Some(Ballot::of(&message)?.yes)
+        let file = self.0.join(format!("{id}.{signer}.ballot"));
+        match read(&file)
+            .map(|message| message.body)
+            .or_else(|| Some(read_released(&file)?.1))?
+        {
+            Body::Ballot(cast) => Some(cast.ballot.yes),
+            _ => None,
+        }
+    }
+
+    /// Signs the amendments and ballots again that these keys have signed with a release, so that other peers take them.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn sign_again(&self, keys: &Keys) -> Result<()> {
+        for file in fs::read_dir(&self.0).into_iter().flatten().flatten() {
+            if let Some((_, body)) = read_released(&file.path()).filter(|(signer, _)| *signer == keys.id()) {
+                write_whole(&file.path(), &keys.sign(&body).to_frame())?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the amendments that have not passed, and then the ballots on `open` ones. Deletes old files.
@@ -127,6 +148,10 @@ impl Outbox {
         fs::create_dir_all(&self.0).with_context(|| format!("cannot create {}", self.0.display()))?;
         write_whole(&self.0.join(name), bytes)
     }
+}
+
+fn read_released(file: &Path) -> Option<(PeerId, Body)> {
+    steering_message(&fs::read(file).ok()?)
 }
 
 fn read(file: &Path) -> Option<Signed> {

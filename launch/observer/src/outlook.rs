@@ -2,6 +2,7 @@
 
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::ledger::Account;
+use coordinatorless::chain::vesting;
 use coordinatorless::config::RunConfig;
 use coordinatorless::types::PeerId;
 use serde::{Deserialize, Serialize};
@@ -55,9 +56,10 @@ impl Outlook {
         let waiting_points = points(|account| account.provisional_points() + account.contested);
         Self {
             model_tokens: chain.model_tokens(),
-            end_tokens: chain.end_tokens(config),
+            end_tokens: chain.typed_settings(config).end_tokens,
             trained_round: chain
-                .idle_after(config)
+                .view(config)
+                .idle_after()
                 .filter(|_| chain.is_trained(config))
                 .map(|round| round.0),
             final_points: points(Account::final_points),
@@ -91,9 +93,9 @@ impl Outlook {
 }
 
 fn why_waiting(chain: &ChainState, config: &RunConfig, account: &Account) -> String {
-    let missing = chain.needed_proofs(config, account).saturating_sub(account.proofs);
-    let batches = chain.missing_batches(config, account);
-    if chain.agreed.contested.is_some() {
+    let missing = vesting::needed_proofs(chain.view(config), account).saturating_sub(account.proofs);
+    let batches = vesting::missing_batches(chain.view(config), account);
+    if chain.authority.contested().is_some() {
         "members with at most half of the votes went on alone, and their points wait until the others are back"
             .to_owned()
     } else if missing > 0 {

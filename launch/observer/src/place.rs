@@ -3,7 +3,6 @@
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::ledger::REQUIRED_PROOFS;
 use coordinatorless::config::RunConfig;
-use coordinatorless::internal::Validators;
 use coordinatorless::pass::Pass;
 use coordinatorless::types::PeerId;
 
@@ -57,7 +56,7 @@ impl Place {
         let Intent::Train(pass) = intent else {
             return Self::Server;
         };
-        if !chain.is_stranger(me) || chain.typed_settings(config).steering.barred.contains(me) {
+        if !chain.members.is_stranger(me) || chain.typed_settings(config).steering.barred.contains(me) {
             return Self::Member;
         }
         let (account, is_active) = (chain.ledger.get(me), chain.is_active(me));
@@ -65,11 +64,11 @@ impl Place {
             let has_worked = account.is_some_and(|account| account.tokens > 0);
             return if has_worked { Self::Member } else { Self::TooLate };
         }
-        let admits = |pass: &Pass| !pass.has_expired() && chain.wants_pass(config, me, pass);
+        let admits = |pass: &Pass| !pass.has_expired() && chain.guests.wants_pass(chain.view(config), me, pass);
         if !is_active && pass.as_ref().is_some_and(admits) {
             return Self::Invited;
         }
-        let awaits_test = chain.awaits_test(config, me);
+        let awaits_test = chain.strangers.awaits_test(chain.view(config), me);
         if chain.is_idle(config) {
             return if awaits_test && !is_active {
                 Self::AwaitsResumption
@@ -77,17 +76,20 @@ impl Place {
                 Self::Member
             };
         }
-        let next_test = chain.next_test(config).filter(|_| chain.needs_test(config, me));
+        let next_test = chain
+            .strangers
+            .next_test(chain.view(config))
+            .filter(|_| chain.strangers.needs_test(chain.view(config), me));
         let test = next_test.map(|round| round.0);
         let missing = REQUIRED_PROOFS.saturating_sub(account.map_or(0, |account| account.proofs));
-        let risk = Risk(missing > 0 && ends_soon(chain, config) && !Validators::exist(chain));
+        let risk = Risk(missing > 0 && ends_soon(chain, config) && !chain.has_validators());
         if awaits_test || next_test == Some(chain.agreed.round.next()) {
             Self::Applicant { test, risk }
-        } else if is_active && (missing > 0 || test.is_some()) && Validators::exist(chain) {
+        } else if is_active && (missing > 0 || test.is_some()) && chain.has_validators() {
             let waits = chain.assignment(config).quota(me) == 0;
             Self::Trainee { waits, test }
         } else if is_active && (missing > 0 || test.is_some()) {
-            let votes = !chain.is_on_probation(me);
+            let votes = !chain.members.is_on_probation(me);
             Self::Newcomer { votes, test, risk }
         } else {
             Self::Member
@@ -163,12 +165,13 @@ fn further_test(round: Option<u64>) -> String {
 }
 
 fn ends_soon(chain: &ChainState, config: &RunConfig) -> bool {
-    let rounds = chain.agreed.auditable_rounds.iter();
+    let rounds = chain.audits.rounds().iter();
     let largest = rounds
         .map(|round| round.work.iter().map(|claim| claim.tokens).sum::<u64>())
         .max();
     let soon = largest.unwrap_or(0).saturating_mul(ROUNDS_TO_PROVE);
     chain
-        .end_tokens(config)
+        .typed_settings(config)
+        .end_tokens
         .is_some_and(|end| end.saturating_sub(chain.model_tokens()) < soon)
 }

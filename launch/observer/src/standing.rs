@@ -2,7 +2,6 @@
 
 use coordinatorless::chain::ChainState;
 use coordinatorless::config::RunConfig;
-use coordinatorless::internal::Validators;
 use serde::{Deserialize, Serialize};
 
 use crate::place::Place;
@@ -28,9 +27,9 @@ pub struct Standing {
 impl Standing {
     pub fn of(chain: &ChainState, config: &RunConfig, place: Place) -> Self {
         Self {
-            is_open: chain.is_open(config),
+            is_open: chain.view(config).is_open(),
             ticket: ticket(chain, config).to_owned(),
-            founder: founder(chain, config).filter(|_| !Validators::exist(chain)),
+            founder: founder(chain, config).filter(|_| !chain.has_validators()),
             validators: crate::validators::in_words(chain),
             entry_test: place.entry_test(),
             place: place.in_words(),
@@ -39,13 +38,13 @@ impl Standing {
 }
 
 fn ticket(chain: &ChainState, config: &RunConfig) -> &'static str {
-    if chain.is_open(config) {
+    if chain.view(config).is_open() {
         "The ticket may be posted in public: strangers take a test of their hardware, and get no vote."
     } else if chain.guest_list(config).is_some() {
         "The ticket admits nobody new, because the run is private. Guests need one from `murmur invite`."
     } else if chain.has_validators() {
         "The ticket admits nobody new, because the run has closed. An amendment can open it again, or name inviters."
-    } else if chain.agreed.has_probation {
+    } else if chain.members.has_probation() {
         "Do not post the ticket, because the run is not open. New members get a tenth of the votes and their pay without an audit."
     } else {
         "Give the ticket only to people that you trust, because the run is not open."

@@ -1,8 +1,7 @@
 //! Tells users whom they trust in a run with validators.
 
-use coordinatorless::chain::ChainState;
+use coordinatorless::chain::{ChainState, Validators};
 use coordinatorless::config::RunConfig;
-use coordinatorless::internal::Validators;
 use coordinatorless::types::PeerId;
 
 use crate::peer_dir::OwnSettings;
@@ -34,7 +33,7 @@ pub fn tolerance(count: usize) -> String {
 
 /// Names the validators of a run that has some, and those that should be replaced.
 pub fn in_words(chain: &ChainState) -> Option<String> {
-    let all = Validators::of(chain)?;
+    let all = chain.validators()?;
     let names =
         |is_meant: &dyn Fn(&PeerId) -> bool| Vec::from_iter(all.ids().filter(is_meant).map(|id| id.short())).join(", ");
     let mut text = format!(
@@ -45,7 +44,7 @@ pub fn in_words(chain: &ChainState) -> Option<String> {
     if all.count() < FEWEST_SAFE {
         text += " The run should have four, which a validator names with murmur propose --set validators=ID,ID,ID,ID.";
     }
-    let discredited = names(&|id| all.is_discredited(id));
+    let discredited = names(&|id| Validators::is_discredited(&chain.ledger, id));
     Some(match discredited.is_empty() {
         true => text,
         false => format!(

@@ -9,7 +9,6 @@ use std::io::{BufRead, IsTerminal};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use coordinatorless::chain::amendments::Amendment;
-use coordinatorless::internal::Validators;
 use coordinatorless::types::Round;
 use observer::amendments::{Amendments, Motion};
 use observer::output::usage;
@@ -44,13 +43,13 @@ pub struct ProposeArgs {
 }
 
 pub fn run(args: &ProposeArgs) -> Result<()> {
-    let may_propose = |signer: &Signer| signer.chain.may_propose(&signer.first, &signer.keys.id());
+    let may_propose = |signer: &Signer| signer.chain.view(&signer.first).may_propose(&signer.keys.id());
     let (acting, others) = args.signer.choose(may_propose);
     let text = args.text.prepare(&acting)?;
     let signer = Signer::open(&acting)?;
     let Signer { first, chain, dir, .. } = &signer;
     let author = signer.keys.id();
-    if !may_propose(&signer) && Validators::exist(chain) {
+    if !may_propose(&signer) && chain.has_validators() {
         return Err(usage(format!(
             "{} cannot propose an amendment: in this run, only validators can. Ask one of them; `murmur status` names them",
             author.short()
@@ -64,7 +63,7 @@ pub fn run(args: &ProposeArgs) -> Result<()> {
     }
     let present = chain.settings(first);
     let members = known_ids(&present, Some(chain));
-    let mut amendment = Amendment::new(chain, first, author, args.reason.trim().to_owned());
+    let mut amendment = Amendment::new(chain.view(first), author, args.reason.trim().to_owned());
     let mut set = values::read(&args.sets, &present, &members)?;
     values::add_micro_batch(&mut set, first);
     set.extend(text.set);

@@ -214,8 +214,8 @@ impl Signer {
         if !self.is_peer
             && self
                 .chain
-                .deciders()
-                .weights(&self.first)
+                .deciders(&self.first)
+                .weights()
                 .iter()
                 .any(|(voter, _)| *voter == me)
         {

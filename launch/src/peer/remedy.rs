@@ -31,7 +31,7 @@ const OUTER_LR: &str = "training.outer_lr";
 
 /// Returns the amendment that goes back to `restore`.
 pub fn remedy(chain: &ChainState, first: &RunConfig, author: PeerId, restore: Restore) -> Amendment {
-    let charter = chain.charter();
+    let charter = &chain.charter;
     let (reason, set) = match ATTEMPTS.get(failures(charter.passed(), restore.round)) {
         Some(&(reason, divisor)) => {
             let good = charter.settings(first, restore.round);
@@ -39,7 +39,7 @@ pub fn remedy(chain: &ChainState, first: &RunConfig, author: PeerId, restore: Re
         }
         None => (GIVEN_UP, vec![(keys::PAUSED.to_owned(), true.to_string())]),
     };
-    let mut amendment = Amendment::new(chain, first, author, reason.to_owned());
+    let mut amendment = Amendment::new(chain.view(first), author, reason.to_owned());
     (amendment.set, amendment.restore) = (set, Some(restore));
     amendment
 }
@@ -77,7 +77,7 @@ pub fn pause(charter: &Charter) -> Option<&Passed> {
 
 /// Explains that pause to the user. `dir` is the peer's directory, quoted for a shell.
 pub fn pause_in_words(chain: &ChainState, first: &RunConfig, dir: &str) -> Option<String> {
-    let model = match pause(&chain.charter())?.restore?.round {
+    let model = match pause(&chain.charter)?.restore?.round {
         Round(0) => "its first model".to_owned(),
         round => format!("the good model of round {round}"),
     };
@@ -108,7 +108,7 @@ pub async fn leave_at_pause(
     let mut last_activity = Instant::now();
     let is_due = |node: &Option<NodeStatus>| {
         let Some(node) = node else { return false };
-        let paused_in = pause(&node.chain.charter()).map(|passed| passed.round);
+        let paused_in = pause(&node.chain.charter).map(|passed| passed.round);
         has_trained |= paused_in.is_none();
         let is_ready = |(paused_in, (round, root)): (Round, (Round, _))| {
             round > paused_in || (round == paused_in && losses.ends_with(root))

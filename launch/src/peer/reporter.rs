@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coordinatorless::chain::ChainState;
-use coordinatorless::internal::Validators;
 use coordinatorless::names::Names;
 use coordinatorless::net::Net;
 use coordinatorless::node::{Lobby, NodeStatus, Straggler};
@@ -399,13 +398,13 @@ impl Reporter {
 
     /// Lets health follow the settings of the round after `chain`, and reports another k.
     fn follow_amendments(&mut self, chain: &ChainState) {
-        let last = chain.charter().last_id();
+        let last = chain.charter.last_id();
         if std::mem::replace(&mut self.amended, last) != last
             && let Ok(settings) = self.context.settings(chain.agreed.branch, chain.agreed.round.next())
         {
             self.checkup.plan(&settings.config.timing);
             self.learning.self_repair = settings.typed.steering.self_repair;
-            self.learning.follow(&settings.training.schedule, &chain.charter());
+            self.learning.follow(&settings.training.schedule, &chain.charter);
         }
         if let Some(news) = self.sizing.follow(&self.context, chain) {
             self.progress.note(&news);
@@ -461,7 +460,7 @@ impl Reporter {
             Notice::Slashed { member, points, round, proof } => {
                 let points = u64::try_from(points).unwrap_or(u64::MAX);
                 let chain = newest_state(&self.store).ok().flatten();
-                let stays = chain.is_some_and(|chain| Validators::include(&chain, &member));
+                let stays = chain.is_some_and(|chain| chain.is_validator(&member));
                 let evidence = format!("in round {round}: {proof}{}", if stays { KEEPS_ITS_VOTE } else { "" });
                 self.tell(Event::Slashed { member, points, evidence, round: round.0 });
             }
@@ -621,7 +620,7 @@ impl Reporter {
         let agreed = &node.chain.agreed;
         let ledger = &node.chain.ledger;
         let own = points(ledger, &self.me);
-        self.averages.add_totals(now(), agreed.tokens, own);
+        self.averages.add_totals(now(), node.chain.batches.tokens(), own);
         let addr = PeerAddr::from(&self.net.addr().await);
         let ticket = self
             .invocation
@@ -666,10 +665,10 @@ impl Reporter {
             model_root: node.model.map(|(_, root)| root).unwrap_or_default(),
             loss: self.loss,
             val_loss: self.val_loss,
-            tokens: agreed.tokens,
+            tokens: node.chain.batches.tokens(),
             tokens_per_sec,
             members: members(node, is_idle),
-            has_probation: agreed.has_probation,
+            has_probation: node.chain.members.has_probation(),
             me: OwnStatus {
                 id: self.me,
                 points: u64::try_from(own).unwrap_or(u64::MAX),
@@ -697,7 +696,7 @@ impl Reporter {
     }
 
     fn write_about(&mut self, chain: &ChainState) {
-        let (last, context) = (chain.charter().last_id(), &self.context);
+        let (last, context) = (chain.charter.last_id(), &self.context);
         if self.described.replace(last) != Some(last)
             && let Err(error) = about::write(
                 &self.dir,

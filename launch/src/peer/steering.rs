@@ -19,7 +19,6 @@ use anyhow::Result;
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::amendments::Ballot;
 use coordinatorless::config::RunConfig;
-use coordinatorless::internal::Validators;
 use coordinatorless::node::NodeStatus;
 use coordinatorless::protocol::{Consent, OpenAmendment as Open};
 use coordinatorless::types::{Hash, Micros, PeerId, Round, micros};
@@ -92,6 +91,12 @@ impl Voter {
 
     /// Follows the node's status until the node stops. Waits for the disk, so it needs a thread of its own.
     pub async fn run(mut self, mut status: watch::Receiver<Option<NodeStatus>>) {
+        if let Err(error) = self.outbox.sign_again(&self.setup.keys) {
+            tracing::warn!(
+                "this peer cannot send the votes that it has cast before its update: {}",
+                describe(&error)
+            );
+        }
         let mut failure = None;
         while status.changed().await.is_ok() {
             let Some(node) = status.borrow_and_update().clone() else {
@@ -148,8 +153,8 @@ impl Voter {
         let passed: Vec<Hash> = shown.passed.iter().map(|one| one.motion.id).collect();
         self.setup.steering.submit(self.outbox.messages(&open, &passed));
         (shown.stewards, shown.paused) = (steering.stewards.clone(), chain.is_paused());
-        shown.discarded_tokens = chain.agreed.tokens - chain.model_tokens();
-        shown.end_tokens = chain.end_tokens(&context.config);
+        shown.discarded_tokens = chain.batches.tokens() - chain.model_tokens();
+        shown.end_tokens = chain.typed_settings(&context.config).end_tokens;
         if shown != self.shown {
             shown.write(self.setup.dir.path())?;
             for event in news(&self.shown, &shown) {
@@ -239,16 +244,16 @@ impl Voter {
         followed: Option<Micros>,
     ) -> OpenAmendment {
         let (first, amendment) = (&self.setup.context.config, &open.amendment);
-        let (part, of) = chain.deciders().majority(first);
+        let (part, of) = chain.deciders(first).majority();
         let share = |voters: &[(PeerId, u64)], yes: bool| {
             let total: u64 = voters.iter().map(|(_, weight)| weight).sum();
             let agreeing = voters.iter().filter(|(id, _)| open.ballots.get(id) == Some(&yes));
             agreeing.map(|(_, weight)| weight).sum::<u64>() as f64 / total.max(1) as f64
         };
         // The tally is that of the group in which the amendment is furthest from passing.
-        let mut groups = chain.deciders().groups(first, amendment);
+        let mut groups = chain.deciders(first).groups(amendment);
         // Each new validator is a group by itself. It is named among the awaited members, and shows in the tally only if it refuses.
-        let nominees = Validators::of(chain).map_or_else(Vec::new, |all| all.nominees(amendment));
+        let nominees = chain.validators().map_or_else(Vec::new, |all| all.nominees(amendment));
         groups.retain(|group| share(group, false) > 0.0 || !group.iter().any(|(id, _)| nominees.contains(id)));
         let voters = groups
             .into_iter()
@@ -267,7 +272,7 @@ impl Voter {
     }
 
     fn passed(&self, chain: &ChainState) -> Vec<PassedAmendment> {
-        let charter = chain.charter();
+        let charter = &chain.charter;
         let each = charter.passed().iter().enumerate().map(|(at, passed)| {
             let known = self.shown.passed.get(at);
             let known = known.filter(|known| (known.motion.id, known.round) == (passed.id, passed.round.0));

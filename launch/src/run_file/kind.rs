@@ -108,8 +108,8 @@ impl RunPlan {
 mod tests {
     use std::path::Path;
 
+    use coordinatorless::chain::Authority;
     use coordinatorless::chain::ChainState;
-    use coordinatorless::internal::Deciders;
     use coordinatorless::types::PeerId;
 
     use super::super::kind_settings::{Kind, KindOptions};
@@ -142,9 +142,9 @@ mod tests {
             let steering = stored.to_typed().steering;
             assert_eq!(steering.open, is_open, "{file}");
             assert_eq!(!steering.inviters.is_empty(), has_inviters, "{file}");
-            match ChainState::genesis(&stored).deciders() {
-                Deciders::Validators(_) => assert_eq!(words, WITH_VALIDATORS, "{file}"),
-                Deciders::Friends(_) => assert_ne!(words, WITH_VALIDATORS, "{file}"),
+            match ChainState::genesis(&stored).authority {
+                Authority::Validators(_) => assert_eq!(words, WITH_VALIDATORS, "{file}"),
+                Authority::Friends(_) => assert_ne!(words, WITH_VALIDATORS, "{file}"),
             }
             plan.must_fit(&stored).unwrap();
         }

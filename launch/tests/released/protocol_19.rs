@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
+use coordinatorless::chain::Authority;
 use coordinatorless::chain::ChainState;
-use coordinatorless::internal::Deciders;
 use coordinatorless::store::Store;
 use observer::peer_dir::PeerDir;
 
@@ -12,10 +12,10 @@ use crate::common::{decided, murmur, refused, stderr};
 
 fn deciders(home: &Path, name: &str) -> &'static str {
     let config = PeerDir::new(home.join(name)).run_config().unwrap();
-    match ChainState::genesis(&config).deciders() {
-        Deciders::Friends(_) => "friends",
+    match ChainState::genesis(&config).authority {
+        Authority::Friends(_) => "friends",
 
-        Deciders::Validators(_) => "validators",
+        Authority::Validators(_) => "validators",
     }
 }
 

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::path::Path;
 
 use coordinatorless::chain::ChainState;
-use coordinatorless::chain::ledger::Ledger;
+use coordinatorless::chain::ledger::{Account, Ledger};
 use coordinatorless::config::{MAX_CONFIG, PREDECESSOR, RunConfig};
 use coordinatorless::types::{Hash, PeerId};
 use murmur::peer::context::RunContext;
@@ -440,11 +440,12 @@ fn a_key_that_the_predecessor_has_barred_cannot_join_its_successor() {
 
 #[test]
 fn the_points_of_more_members_than_the_settings_could_hold_are_carried() {
-    let (mut ledger, mut carried) = (Ledger::default(), Carried::default());
+    let (mut accounts, mut carried) = (Vec::new(), Carried::default());
     for number in 0..5000_u64 {
-        let account = ledger.open(PeerId(Hash::of(&number.to_le_bytes()).0));
+        let account = accounts.push_mut(Account::new(PeerId(Hash::of(&number.to_le_bytes()).0)));
         (account.vested, account.contested, account.address) = (1 << 50, number.into(), "0".repeat(42));
     }
+    let ledger = Ledger::of(0, accounts);
     carried.add(&ledger);
     carried.add(&ledger);
     let length = carried.to_bytes().len();
@@ -452,7 +453,7 @@ fn the_points_of_more_members_than_the_settings_could_hold_are_carried() {
         length > MAX_CONFIG && length as u64 * 80 < carried::MAX_BYTES,
         "{length}"
     );
-    for account in &ledger.accounts {
+    for account in ledger.accounts() {
         assert_eq!(u128::from(carried.points_of(&account.id)), 2 * account.final_points());
     }
 }

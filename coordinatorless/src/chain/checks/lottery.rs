@@ -4,9 +4,8 @@
 //! A peer computes many *rows*, each of which ends in a random number. Its proof names the rows with the smallest numbers. The
 //! more rows it has computed, the smaller these are. The entry test of an open run uses this proof, and so do speed tests.
 
-use rkyv::{Archive, Deserialize, Serialize};
-
 use crate::types::Hash;
+pub use crate::types::admission::{Proof, WINNERS};
 
 /// The number of values in a row.
 pub const SIDE: usize = 2048;
@@ -14,16 +13,6 @@ pub const SIDE: usize = 2048;
 pub const DEPTH: usize = 4;
 /// The multiplications and additions of these products.
 pub const ROW_OPERATIONS: u128 = (2 * DEPTH * SIDE * SIDE) as u128;
-/// The number of rows that a proof names. They measure the work with a typical error of 18%.
-pub const WINNERS: usize = 32;
-
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Proof {
-    /// The number of rows that the winners show.
-    pub rows: u64,
-    /// The counters of the rows with the smallest numbers, in ascending order.
-    pub winners: [u64; WINNERS],
-}
 
 impl Proof {
     pub fn operations(&self) -> u128 {

@@ -49,13 +49,14 @@
 //! But from its second round on, a member's quota follows what it delivers. A test uses only the first device of a
 //! peer, and a busy machine shows less than it has.
 
-use super::lottery::challenge;
+use rkyv::{Archive, Deserialize, Serialize};
+
 pub use super::open_tests::*;
-use crate::chain::membership::members::{MEAN_SPEED, Member, MemberStatus};
-use crate::chain::state::ChainState;
+use crate::chain::membership::members::Member;
+use crate::chain::outcome::Outcome;
+use crate::chain::position::Position;
+use crate::chain::view::RunView;
 use crate::chain::violation::RuleViolation;
-use crate::config::RunConfig;
-use crate::notice::Notice;
 use crate::types::*;
 use crate::wire::{Body, Scheme};
 
@@ -80,11 +81,6 @@ pub const MAX_PRODUCTS: u32 = 1 << 20;
 pub const MAX_DEPTH: u32 = 64;
 /// The most multiplications that checking one opened row may take: `depth * side^2`.
 pub const MAX_ROW: u64 = 1 << 24;
-/// A new member's first quota (batches per round) is at most this many times the mean. Training may be slower than the
-/// test's matrix products suggest, and batches that the member cannot do are delayed by a round.
-const MAX_FIRST_SPEED: u64 = 8;
-/// A new member's first speed follows from its test only if at least this many other members have passed one.
-const MIN_MEASURED: usize = 3;
 
 /// Identifies a test on any branch (a separate continuation of the run after a split): the tested member, and the seed
 /// of its computation.
@@ -127,16 +123,24 @@ fn are_plausible(chains: &[SpeedChain]) -> bool {
     (1..=MAX_CHAINS).contains(&chains.len()) && chains.iter().all(one)
 }
 
-impl ChainState {
+/// The owner of the open speed tests, which are sorted by member.
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+pub struct SpeedTests(Vec<SpeedTest>);
+
+impl SpeedTests {
+    pub fn all(&self) -> &[SpeedTest] {
+        &self.0
+    }
+
     /// The open test of this member.
-    pub fn speed_test(&self, member: &PeerId) -> Option<&SpeedTest> {
-        let at = self.agreed.speed_tests.binary_search_by_key(member, |test| test.member);
-        at.ok().map(|at| &self.agreed.speed_tests[at])
+    pub fn of(&self, member: &PeerId) -> Option<&SpeedTest> {
+        let at = self.0.binary_search_by_key(member, |test| test.member);
+        at.ok().map(|at| &self.0[at])
     }
 
     /// Checks whether the next record may contain this step of a speed test. Does not check whether a claim came in
     /// time: each voter judges that itself.
-    pub fn check_speed(&self, step: &SpeedStep, scheme: Scheme) -> Result<(), RuleViolation> {
+    pub fn check(&self, agreed: &Position, step: &SpeedStep, scheme: Scheme) -> Result<(), RuleViolation> {
         let refuse = |why| {
             Err(RuleViolation::Refused {
                 what: "speed test",
@@ -144,7 +148,7 @@ impl ChainState {
                 why,
             })
         };
-        let Some(test) = self.speed_test(&step.member()) else {
+        let Some(test) = self.of(&step.member()) else {
             return refuse("no speed test is open for this member");
         };
         match step {
@@ -154,7 +158,7 @@ impl ChainState {
             SpeedStep::Claimed(member, claim, signature) => {
                 let slot = Slot {
                     round: test.requested_in.next(),
-                    ..self.next_slot()
+                    ..agreed.next_slot()
                 };
                 if claim.slot != slot {
                     return refuse("a claim for another run, branch or round");
@@ -170,133 +174,88 @@ impl ChainState {
         }
     }
 
-    fn fail_speed_test(&mut self, member: &PeerId, requested_in: Round, notices: &mut Vec<Notice>) {
-        if let Some(member) = self.member_mut(member) {
-            member.speed_test_failed = true;
-            notices.push(Notice::Speed {
-                member: member.id,
-                requested_in,
-                proven: None,
-            });
+    /// Takes the steps that the last `record` contains, and closes the tests that are over.
+    pub(in crate::chain) fn take_steps(&mut self, run: RunView<'_>, record: &Record) -> Vec<Outcome> {
+        let (now, seed, mut ended) = (run.agreed.round, run.agreed.seed, Vec::new());
+        let window = u128::from(micros(run.config.verification.speed_test_secs).max(1));
+        for step in &record.speeds {
+            let Ok(at) = self.0.binary_search_by_key(&step.member(), |test| test.member) else {
+                continue;
+            };
+            match step {
+                SpeedStep::Claimed(_, claim, _) => {
+                    self.0[at].claim = Some(AcceptedClaim {
+                        since: now,
+                        chains: claim.chains.clone(),
+                        root: claim.root,
+                    });
+                }
+                SpeedStep::Proven(_) => {
+                    let test = self.0.remove(at);
+                    let speed = |claim: &AcceptedClaim| u64::try_from(operations(&claim.chains) / window);
+                    let proven = test.claim.as_ref().map(|claim| speed(claim).unwrap_or(u64::MAX).max(1));
+                    ended.push((test, proven));
+                }
+            }
         }
-    }
-
-    fn pass_speed_test(&mut self, config: &RunConfig, test: &SpeedTest, notices: &mut Vec<Notice>) {
-        let Some(claim) = &test.claim else { return };
-        let window = u128::from(micros(config.verification.speed_test_secs).max(1));
-        let proven = u64::try_from(operations(&claim.chains) / window)
-            .unwrap_or(u64::MAX)
-            .max(1);
-        let first = first_speed(&self.agreed.members, &test.member, proven);
-        let Some(member) = self.member_mut(&test.member) else {
-            return;
-        };
-        // Only a new member gets its speed from the test. The speed of all others follows from their training.
-        if let Some(first) = first.filter(|_| member.joined == test.requested_in.next()) {
-            member.speed = first;
+        // A member that leaves fails its test. When it is back, it is tested again.
+        let away: Vec<SpeedTest> = self
+            .0
+            .extract_if(.., |test| !run.members.is_active(&test.member))
+            .collect();
+        for test in &mut self.0 {
+            // An earlier record contains the claim, so nobody knew this seed when the claim was made.
+            if test.claim.as_ref().is_some_and(|claim| claim.since < now) {
+                test.opening.get_or_insert(OpeningChallenge { since: now, seed });
+            }
         }
-        (member.proven_speed, member.speed_test_failed) = (proven, false);
-        notices.push(Notice::Speed {
+        let failed = self.0.extract_if(.., |test| test.is_over(now)).chain(away);
+        ended.extend(failed.map(|test| (test, None)));
+        ended.retain(|(test, _)| run.members.get(&test.member).is_some());
+        let outcome = |(test, proven): (SpeedTest, _)| Outcome::SpeedTested {
             member: test.member,
             requested_in: test.requested_in,
-            proven: Some(proven),
-        });
-    }
-}
-
-/// Returns the first [`Member::speed`] of a new member: its measured speed, times the median ratio of `speed` to
-/// measured speed among the other members. One member cannot move the median far. `None` if fewer than [`MIN_MEASURED`]
-/// others have passed a test.
-fn first_speed(members: &[Member], who: &PeerId, proven: u64) -> Option<u64> {
-    let measured = members
-        .iter()
-        .filter(|one| one.status == MemberStatus::Active && one.proven_speed > 0 && one.id != *who);
-    let given = |one: &Member| u128::from(one.speed) * u128::from(proven) / u128::from(one.proven_speed);
-    let mut speeds: Vec<u128> = measured.map(given).collect();
-    speeds.sort_unstable();
-    let usual = speeds.get(speeds.len() / 2).filter(|_| speeds.len() >= MIN_MEASURED)?;
-    let speed = u64::try_from(*usual).unwrap_or(u64::MAX);
-    Some(speed.clamp(MEAN_SPEED / 64, MEAN_SPEED * MAX_FIRST_SPEED))
-}
-
-/// Applies the steps of speed tests that `record` contains, closes tests that are over, and begins new ones. Round and
-/// seed of the state are already those of the record.
-pub(in crate::chain) fn apply_speed_tests(
-    state: &mut ChainState,
-    config: &RunConfig,
-    record: &Record,
-    notices: &mut Vec<Notice>,
-) {
-    if config.verification.speed_test_secs <= 0.0 {
-        return;
-    }
-    let (now, seed) = (state.agreed.round, state.agreed.seed);
-    let mut tests = std::mem::take(&mut state.agreed.speed_tests);
-    for step in &record.speeds {
-        let Ok(at) = tests.binary_search_by_key(&step.member(), |test| test.member) else {
-            continue;
+            proven,
         };
-        match step {
-            SpeedStep::Claimed(_, claim, _) => {
-                tests[at].claim = Some(AcceptedClaim {
-                    since: now,
-                    chains: claim.chains.clone(),
-                    root: claim.root,
-                });
-            }
-            SpeedStep::Proven(_) => {
-                let test = tests.remove(at);
-                state.pass_speed_test(config, &test, notices);
-            }
-        }
+        ended.into_iter().map(outcome).collect()
     }
-    // A member that leaves fails its test. When it is back, it is tested again.
-    let (mut tests, away): (Vec<_>, Vec<_>) = tests.into_iter().partition(|test| state.is_active(&test.member));
-    for test in &mut tests {
-        // An earlier record contains the claim, so nobody knew this seed when the claim was made.
-        if test.claim.as_ref().is_some_and(|claim| claim.since < now) {
-            test.opening.get_or_insert(OpeningChallenge { since: now, seed });
-        }
-    }
-    let (over, open): (Vec<_>, Vec<_>) = tests.into_iter().partition(|test| test.is_over(now));
-    state.agreed.speed_tests = open;
-    for test in over.into_iter().chain(away) {
-        state.fail_speed_test(&test.member, test.requested_in, notices);
-    }
-    start_speed_tests(state, config, &record.beacon.proposer);
-}
 
-/// Begins speed tests. Always tests new members, and now and then, as the state's seed decides, all others. Never tests
-/// the proposer, which knew the seed early.
-fn start_speed_tests(state: &mut ChainState, config: &RunConfig, proposer: &PeerId) {
-    let (now, seed) = (state.agreed.round, state.agreed.seed);
-    let challenge = challenge(&seed, &state.agreed.record);
-    let lot = |id: &[u8]| {
-        let mut hasher = blake3::Hasher::new_derive_key("murmur/v1/speed");
-        hasher.update(&seed).update(id);
-        let [a, b, c, d, e, f, g, h, ..] = *hasher.finalize().as_bytes();
-        u64::from_le_bytes([a, b, c, d, e, f, g, h])
-    };
-    // All members are tested after round 1, because its seed is the first that nobody knew when the run was created.
-    let all = now == Round(1) || lot(&[]).is_multiple_of(config.verification.speed_every.max(1));
-    let is_new = |member: &Member| member.joined == now.next();
-    let mut selected: Vec<(bool, u64, PeerId)> = state
-        .agreed
-        .members
-        .iter()
-        .filter(|one| one.status == MemberStatus::Active && one.id != *proposer && (all || is_new(one)))
-        .filter(|one| state.speed_test(&one.id).is_none())
-        .map(|one| (!is_new(one), lot(&one.id.0), one.id))
-        .collect();
-    selected.sort_unstable();
-    selected.truncate(MAX_TESTS.saturating_sub(state.agreed.speed_tests.len()));
-    let tests = selected.into_iter().map(|(_, _, member)| SpeedTest {
-        member,
-        requested_in: now,
-        seed: challenge,
-        claim: None,
-        opening: None,
-    });
-    state.agreed.speed_tests.extend(tests);
-    state.agreed.speed_tests.sort_unstable_by_key(|test| test.member);
+    /// Begins speed tests. Always tests new members, and now and then, as the state's seed decides, all others. Never tests
+    /// the proposer, which knew the seed early.
+    pub(in crate::chain) fn start(&mut self, run: RunView<'_>, proposer: &PeerId) {
+        let (now, seed) = (run.agreed.round, run.agreed.seed);
+        let challenge = run.agreed.challenge();
+        let lot = |id: &[u8]| {
+            let mut hasher = blake3::Hasher::new_derive_key("murmur/v1/speed");
+            hasher.update(&seed).update(id);
+            let [a, b, c, d, e, f, g, h, ..] = *hasher.finalize().as_bytes();
+            u64::from_le_bytes([a, b, c, d, e, f, g, h])
+        };
+        // All members are tested after round 1, because its seed is the first that nobody knew when the run was created.
+        let all = now == Round(1) || lot(&[]).is_multiple_of(run.config.verification.speed_every.max(1));
+        let is_new = |member: &Member| member.joined == now.next();
+        let mut selected: Vec<(bool, u64, PeerId)> = run
+            .members
+            .iter()
+            .filter(|one| one.is_active() && one.id != *proposer && (all || is_new(one)))
+            .filter(|one| self.of(&one.id).is_none())
+            .map(|one| (!is_new(one), lot(&one.id.0), one.id))
+            .collect();
+        selected.sort_unstable();
+        selected.truncate(MAX_TESTS.saturating_sub(self.0.len()));
+        let tests = selected.into_iter().map(|(_, _, member)| SpeedTest {
+            member,
+            requested_in: now,
+            seed: challenge,
+            claim: None,
+            opening: None,
+        });
+        self.0.extend(tests);
+        self.0.sort_unstable_by_key(|test| test.member);
+    }
+
+    /// Ends all tests without a result.
+    pub(in crate::chain) fn cancel(&mut self) {
+        self.0.clear();
+    }
 }

@@ -53,10 +53,10 @@ use std::time::Duration;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::audits::{AuditTask, Claim, Dispute, trace_request_deadline};
+use super::audits::{AuditTask, Claim, trace_request_deadline};
 use super::beacon;
 use crate::chain::state::ChainState;
-use crate::chain::validators::Validators;
+
 use crate::config::{RunConfig, VerificationConfig};
 use crate::types::*;
 use crate::wire::{Keys, Scheme, verify_bytes};
@@ -329,7 +329,7 @@ impl ReplayCommitment {
 /// request.
 pub fn request_deadline(config: &RunConfig, chain: &ChainState, verdict: &Verdict) -> Round {
     let verification = &config.verification;
-    match chain.dispute(verdict).filter(|_| verdict.draw > 0) {
+    match chain.audits.dispute(verdict).filter(|_| verdict.draw > 0) {
         Some(open) => Round(open.since.0.saturating_add(verification.verdict_rounds / 2)),
         None => trace_request_deadline(verification, verdict.slot.round),
     }
@@ -350,17 +350,13 @@ pub struct OpeningWindow {
 /// Returns the rounds in which the member has to open its accumulators for this audit.
 pub fn opening_window(config: &RunConfig, chain: &ChainState, task: &AuditTask) -> OpeningWindow {
     let (round, member) = (task.work.round, task.contribution.member);
-    if task.draw == 0 && Validators::exist(chain) {
-        let end = Validators::opening_deadline(config, round);
+    if task.draw == 0 && chain.has_validators() {
+        // Later replays might miss their verdicts.
+        let end = trace_request_deadline(&config.verification, round);
         return OpeningWindow { half: end, end };
     }
-    let about = |open: &&Dispute| task.draw > 0 && (open.round, open.member) == (round, member);
-    let from = chain
-        .agreed
-        .disputes
-        .iter()
-        .find(about)
-        .map_or(round, |open| open.since);
+    let dispute = chain.audits.dispute_over(round, member).filter(|_| task.draw > 0);
+    let from = dispute.map_or(round, |open| open.since);
     let rounds = config.verification.verdict_rounds;
     let after = |rounds: u64| Round(from.0.saturating_add(rounds));
     let half = rounds / 2;
@@ -559,33 +555,32 @@ impl Traces {
         }
         let over = chain.agreed.round > trace_request_deadline(&config.verification, round);
         let Some(selection) = &request.selection else {
-            let open = chain
-                .agreed
-                .disputes
-                .iter()
-                .find(|open| (open.round, open.member) == (round, me));
+            let open = chain.audits.dispute_over(round, me);
             let open = open.filter(|open| over && open.finding == Finding::TraceWithheld);
             let claim = open
                 .ok_or("no dispute about this trace is open, or auditors may still ask")?
                 .claim;
-            if chain
-                .agreed
-                .weights
-                .binary_search_by_key(&auditor, |(id, _)| *id)
-                .is_err()
-            {
+            if !chain.votes.is_voter(&auditor) {
                 return Err("the peer is no voter");
             }
             // Voters in a dispute earn nothing by copying the trace, so they may have it without an earlier commitment.
             return self.response(keys, &request.slot, &auditor, request.commitment, claim.trace_root);
         };
-        let auditable = chain.auditable(round).ok_or("the round cannot be audited any more")?;
+        let auditable = chain
+            .audits
+            .auditable(round)
+            .ok_or("the round cannot be audited any more")?;
         if over {
             return Err("too late: verdicts may already show the trace");
         }
         let key = chain.member(&auditor).map(|member| member.vrf_key).unwrap_or_default();
         let selection = beacon::verify_selection(selection, &key, &auditable.seed, round, &me, keys.scheme());
-        if !selection.is_some_and(|value| chain.selection(config, auditable).selects(&auditor, &me, value)) {
+        let selects = |value| {
+            chain
+                .authority
+                .selects(&config.verification, auditable, &auditor, &me, value)
+        };
+        if !selection.is_some_and(selects) {
             return Err("its proof does not show that it was selected");
         }
         let root = auditable

@@ -2,6 +2,7 @@
 //! separate continuation of the run after the quorum was lost (regroup, R20). The members that continue are called
 //! survivors.
 
+use super::migration;
 use crate::agreement::Agreement;
 use crate::chain::state::ChainState;
 use crate::config::{QuorumLoss, RunConfig};
@@ -97,7 +98,7 @@ pub fn check_proof(
         return Err("not one statement of each survivor");
     }
     for (id, statement, signature) in proof {
-        let may_continue = fork.is_active(id) || (proof.len() == 1 && fork.is_former_member(id));
+        let may_continue = fork.is_active(id) || (proof.len() == 1 && fork.members.is_former(id));
         if !may_continue
             || !is_same_statement(statement, first)
             || !Body::Regroup(statement.clone()).is_signed_by(*id, *signature, scheme)
@@ -109,11 +110,9 @@ pub fn check_proof(
     let weight: u64 = first.survivors.iter().map(|id| voters.weight_of(id)).sum();
     // The share of the smallest voter must not round to that of a peer without weight.
     let share = (u128::from(weight) * 1000 / u128::from(voters.total().max(1))).max(weight.min(1).into());
-    let start = fork.regrouped(config, branch_number(first), &first.survivors);
-    Ok((
-        start.or_released_start(config, proof),
-        u64::try_from(share).unwrap_or(0),
-    ))
+    let mut start = fork.regrouped(config, branch_number(first), &first.survivors);
+    migration::allow_released_start(&mut start, config, proof);
+    Ok((start, u64::try_from(share).unwrap_or(0)))
 }
 
 /// [`branch_start`] returns this number instead of a share if more than 2/3 of the weight at the fork certified the
@@ -146,11 +145,11 @@ fn start_in_this_protocol(
     decided: &CertifiedRecord,
     scheme: Scheme,
 ) -> Result<(ChainState, u64), String> {
-    if fork.gatherer(config).is_some() {
+    if fork.view(config).gatherer().is_some() {
         // This peer may have got another roster than the record has, or none.
         let start = match decided.record.roster() {
             _ if !decided.regroup.is_empty() => return Err("a run with one founder cannot regroup in round 1".into()),
-            Some(roster) => ChainState::gathered(fork.agreed.run, config, &roster, scheme),
+            Some(roster) => roster.start(fork.agreed.run, config, scheme),
             None => Ok(ChainState::genesis_of(fork.agreed.run, config)),
         };
         return Ok((start.map_err(|violation| violation.to_string())?, CERTIFIED));

@@ -85,7 +85,7 @@ impl Standing {
                 let (_, weight) = branch_start(fork, config, decided, scheme)?;
                 (standing.weight, standing.first) = (weight, Reverse(decided.record.hash()));
                 if weight == 0 {
-                    let tokens = decided.regroup.iter().map(|(id, _, _)| fork.trusted_tokens(id));
+                    let tokens = decided.regroup.iter().map(|(id, _, _)| fork.members.trusted_tokens(id));
                     standing.tokens = tokens.fold(0, u64::saturating_add);
                 }
             }

@@ -84,7 +84,10 @@ pub fn balances(round: Round, ledger: &Ledger) -> Balances {
     };
     Balances {
         round,
-        issued: ledger.issued,
-        accounts: ledger.members().map(|account| (account.id, balance(account))).collect(),
+        issued: ledger.issued(),
+        accounts: ledger
+            .accounts()
+            .map(|account| (account.id, balance(account)))
+            .collect(),
     }
 }

@@ -16,8 +16,9 @@ use std::sync::Arc;
 use murmur_released::State;
 
 use super::released::Released;
+use crate::chain::money::ledger::Ledger;
 use crate::chain::state::ChainState;
-use crate::config::{PROTOCOL, RunConfig};
+use crate::config::RunConfig;
 use crate::journal::{Entry, Note};
 use crate::types::*;
 use crate::wire::{Canonical, Scheme, verify_digest};
@@ -55,40 +56,30 @@ impl Released {
     }
 }
 
+/// Returns the state before round 1 of a run that a release has created.
+pub(in crate::chain) fn genesis(run: RunId, config: &RunConfig) -> ChainState {
+    let state = State::genesis(&config.to_canonical_toml(), run.0).and_then(|state| export(state, None));
+    state.unwrap_or_else(|reason| unreachable!("the frozen crate reads the settings of every release: {reason}"))
+}
+
+/// Reads a state that a release has stored.
+pub(in crate::chain) fn read(bytes: &[u8]) -> Result<ChainState, String> {
+    export(State::from_bytes(bytes)?, None)
+}
+
+/// Lets the `start` of a branch take a release's record too, because its members may have been locked on one when they stopped.
+pub(super) fn allow_released_start(start: &mut ChainState, config: &RunConfig, proof: &[(PeerId, Regroup, Signature)]) {
+    let frozen = start.certified().released.as_ref().and_then(|fork| {
+        let (settings, proof) = (config.to_canonical_toml(), proof.to_vec().to_canonical());
+        let frozen = fork.state.regrouped(&settings, &proof, is_signed);
+        frozen.and_then(|frozen| export(frozen, None)).ok()
+    });
+    // Later readers check the record's certificate against the voters of the frozen start.
+    let frozen = frozen.filter(|frozen| frozen.votes.weights() == start.votes.weights());
+    start.released = frozen.and_then(|frozen| frozen.released);
+}
+
 impl ChainState {
-    /// Returns the state before round 1 of a run that a release has created.
-    pub(in crate::chain) fn released_genesis(run: RunId, config: &RunConfig) -> Self {
-        let state = State::genesis(&config.to_canonical_toml(), run.0).and_then(|state| export(state, None));
-        state.unwrap_or_else(|reason| unreachable!("the frozen crate reads the settings of every release: {reason}"))
-    }
-
-    /// Reads a state that a release has stored.
-    pub(in crate::chain) fn from_released_bytes(bytes: &[u8]) -> Result<Self, String> {
-        export(State::from_bytes(bytes)?, None)
-    }
-
-    /// The round of the last record that a release has played; 0 in a run that this protocol has begun.
-    pub(crate) fn last_released_round(&self) -> Round {
-        self.ledger.last_released().unwrap_or(Round(0))
-    }
-
-    /// Lets the start of a branch take a release's record too, because its members may have been locked on one when they stopped.
-    pub(in crate::chain) fn or_released_start(
-        mut self,
-        config: &RunConfig,
-        proof: &[(PeerId, Regroup, Signature)],
-    ) -> Self {
-        let start = self.certified().released.as_ref().and_then(|fork| {
-            let (settings, proof) = (config.to_canonical_toml(), proof.to_vec().to_canonical());
-            let start = fork.state.regrouped(&settings, &proof, is_signed);
-            start.and_then(|start| export(start, None)).ok()
-        });
-        // Later readers check the record's certificate against the voters of the frozen start.
-        let start = start.filter(|start| start.agreed.weights == self.agreed.weights);
-        self.released = start.and_then(|start| start.released);
-        self
-    }
-
     /// Drops the stored form if `next` names only the export, because nothing then proves that form.
     pub(crate) fn keep_only_what_is_named_by(&mut self, next: &Record) {
         if next.ledger_root == self.ledger.root() {
@@ -105,11 +96,12 @@ impl ChainState {
 }
 
 fn export(state: State, entry: Option<Entry>) -> Result<ChainState, String> {
-    let mut exported = ChainState::decode(&state.export()).map_err(|error| error.to_string())?;
-    exported.ledger.set_protocol(&PROTOCOL);
-    exported.ledger.set_last_released(&exported.agreed.round);
-    exported.released = Some(Arc::new(Released { state, entry }));
-    Ok(exported)
+    let [exported, ledger] = state.export();
+    Ok(ChainState {
+        ledger: Ledger::from_canonical(&ledger).map_err(|error| error.to_string())?,
+        released: Some(Arc::new(Released { state, entry })),
+        ..ChainState::from_canonical(&exported).map_err(|error| error.to_string())?
+    })
 }
 
 fn is_signed(key: [u8; 32], digest: [u8; 32], signature: [u8; 64]) -> bool {

@@ -2,7 +2,7 @@
 //! then the next ones of a single stream. A member's speed sets its number of batches (its quota). Everyone computes
 //! the same assignment.
 
-use super::members::{MEAN_SPEED, Member, MemberStatus};
+use super::member::{MEAN_SPEED, Member, MemberStatus};
 use crate::config::MembershipConfig;
 use crate::fault_injection::{Bug, planted};
 use crate::types::*;
@@ -10,6 +10,25 @@ use crate::types::*;
 /// Number of failed attempts after which a range of batches is dropped (R7). An attempt fails if the member with this
 /// range delivers nothing in the round, perhaps because the data crashes it.
 pub const MAX_FAILED_ATTEMPTS: u8 = 3;
+
+/// A member's work in one round. Every peer computes the same task from the chain, except for `until` (R7).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TrainingTask {
+    pub branch: Branch,
+    pub round: Round,
+    /// Hash of the record before this round. Training starts from the model after that record.
+    pub parent: Hash,
+    /// The batches, in the order to be trained.
+    pub batches: Vec<DataRange>,
+    /// Tokens of all members in the model before this round. The learning-rate schedule depends on them.
+    pub tokens_seen: u64,
+    /// The seed: random bytes that follow from the record before this round.
+    pub seed: [u8; 32],
+    /// Root of the member's accumulator (what it has learned but not sent yet) after its last counted contribution.
+    pub accumulator: Hash,
+    /// The time at which training stops, on this peer's clock.
+    pub until: Micros,
+}
 
 /// The batches of every member in one round, and the position in the data stream after them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,6 +92,19 @@ impl Assignment {
     /// The number of a member's batches.
     pub fn quota(&self, member: &PeerId) -> u64 {
         self.of(member).iter().map(|range| range.len).sum()
+    }
+
+    /// Returns the [unfinished batches](Self::unfinished_batches) of a record with these `contributions`, which must be sorted by
+    /// member. A batch has `batch` tokens.
+    pub(in crate::chain) fn uncounted(
+        &self,
+        contributions: &[Contribution],
+        batch: u64,
+    ) -> (Vec<DataRange>, Vec<DataRange>) {
+        self.unfinished_batches(|id| {
+            let at = contributions.binary_search_by_key(id, |one| one.member);
+            at.map_or(0, |at| contributions[at].commit.tokens / batch)
+        })
     }
 
     /// Returns the batches that no counted contribution covers, sorted, as `(requeued, dropped)`: those to be assigned

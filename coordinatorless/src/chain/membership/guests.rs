@@ -16,24 +16,28 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use rkyv::{Archive, Deserialize, Serialize};
 use toml::Table;
 
-use super::members::MemberStatus;
-use crate::chain::state::ChainState;
-use crate::chain::violation::RuleViolation;
+use crate::chain::view::RunView;
+use crate::chain::violation::{RuleViolation, require};
 use crate::config::RunConfig;
 use crate::config::steering::STEERING;
-use crate::pass::{Guest, Pass, Refusal};
+use crate::pass::{Pass, Refusal};
 use crate::types::*;
 use crate::wire::Scheme;
 
 /// The setting that makes a run private.
 pub const INVITERS: &str = "training.steering.inviters";
-/// Maximum number of guests in the life of a run. Each takes 128 bytes of the ledger.
+/// Maximum number of guests in the life of a run. Each takes 64 bytes of the state.
 pub const MAX_GUESTS: usize = 4096;
 
-/// The taken seats, oldest first: each guest with the key of its pass.
-type Seats = Vec<(PeerId, PeerId)>;
+/// The owner of the seats that passes have given.
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+pub struct Guests {
+    /// The taken seats, oldest first: each guest with the key of its pass.
+    seats: Vec<(PeerId, PeerId)>,
+}
 
 /// The peers and passes that a private run admits after a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,7 +97,7 @@ impl GuestList {
     /// Takes the seat that a change needs, if any. Returns `false` if none is left.
     fn seat(&mut self, change: &Change) -> bool {
         let Change::Join(join, ..) = change else { return true };
-        let Some(guest) = join.visit().map(|visit| visit.guest) else {
+        let Some(guest) = &join.guest else {
             return true;
         };
         let is_free = self.check_pass(&guest.pass).is_ok();
@@ -103,17 +107,6 @@ impl GuestList {
         }
         is_free
     }
-}
-
-/// Returns the payout address in a request to join, with or without a pass.
-pub fn payout_address(join: &Join) -> String {
-    join.visit()
-        .map_or_else(|| join.payout_address.clone(), |visit| visit.payout_address)
-}
-
-/// Adds a pass to a request to join.
-pub fn with_pass(join: Join, guest: Guest) -> Join {
-    join.of_guest(guest)
 }
 
 impl RunConfig {
@@ -130,78 +123,66 @@ impl RunConfig {
     }
 }
 
-impl ChainState {
+impl Guests {
     /// The guest list for the next round; `None` in a public run.
-    pub fn guest_list(&self, config: &RunConfig) -> Option<GuestList> {
-        self.passes(config).filter(|_| !self.is_open(config))
+    pub fn list(&self, run: RunView<'_>) -> Option<GuestList> {
+        self.passes(run).filter(|_| !run.is_open())
     }
 
     /// The list by which the next record checks passes, in a private run or an open one; `None` if the run has no inviters.
-    pub fn passes(&self, config: &RunConfig) -> Option<GuestList> {
-        let settings = self.typed_settings(config);
+    pub fn passes(&self, run: RunView<'_>) -> Option<GuestList> {
+        let settings = run.settings();
         let inviters = BTreeSet::from_iter(settings.steering.inviters.clone());
         if inviters.is_empty() {
             return None;
         }
-        let (seats, members) = (self.seats(), &self.agreed.members);
         let mut taken = BTreeMap::new();
-        for (_, pass) in &seats {
+        for (_, pass) in &self.seats {
             *taken.entry(*pass).or_default() += 1;
         }
-        let banned = members.iter().filter(|member| member.status == MemberStatus::Banned);
+        let banned = run.members.iter().filter(|one| one.is_banned()).map(|one| one.id);
         // The chain forgets a former member that has earned nothing, but not its seat.
-        let known = (self.ledger.members().map(|account| account.id))
-            .chain(config.genesis.iter().map(|founder| founder.id))
-            .chain(seats.iter().map(|(guest, _)| *guest))
+        let known = (run.ledger.accounts().map(|account| account.id))
+            .chain(run.config.genesis.iter().map(|founder| founder.id))
+            .chain(self.seats.iter().map(|(guest, _)| *guest))
             .chain(inviters.iter().copied());
-        let trusted = self.ledger.trusted().filter(|_| self.is_open(config));
+        let trusted = run.members.trusted().filter(|_| run.is_open());
         Some(GuestList {
-            round: self.agreed.round.next(),
-            known: trusted.map_or_else(|| known.collect(), BTreeSet::from_iter),
+            round: run.next_round(),
+            known: trusted.map_or_else(|| known.collect(), |trusted| trusted.iter().copied().collect()),
             inviters,
-            barred: banned
-                .map(|member| member.id)
-                .chain(settings.steering.barred.clone())
-                .collect(),
+            barred: banned.chain(settings.steering.barred.clone()).collect(),
             taken,
-            room: MAX_GUESTS.saturating_sub(seats.len()),
+            room: MAX_GUESTS.saturating_sub(self.seats.len()),
         })
     }
 
-    fn seats(&self) -> Seats {
-        self.ledger.guests().unwrap_or_default()
-    }
-
-    /// Whether the peer `id` can join only with a pass.
-    pub fn needs_pass(&self, config: &RunConfig, id: &PeerId) -> bool {
-        let list = self.guest_list(config);
-        list.is_some_and(|list| list.check_peer(id) == Err(Refusal::NoPass))
+    /// Returns [`Self::passes`] if the list does not know the peer `id`.
+    fn passes_for(&self, run: RunView<'_>, id: &PeerId) -> Option<GuestList> {
+        self.passes(run)
+            .filter(|list| list.check_peer(id) == Err(Refusal::NoPass))
     }
 
     /// Whether the peer `id` should show this pass when it asks to join. An open run also takes it without one, by the entry test.
-    pub fn wants_pass(&self, config: &RunConfig, id: &PeerId, pass: &Pass) -> bool {
-        let list = self
-            .passes(config)
-            .filter(|list| list.check_peer(id) == Err(Refusal::NoPass));
-        list.is_some_and(|list| list.check_pass(pass).is_ok() || !self.is_open(config))
+    pub fn wants_pass(&self, run: RunView<'_>, id: &PeerId, pass: &Pass) -> bool {
+        let list = self.passes_for(run, id);
+        list.is_some_and(|list| list.check_pass(pass).is_ok() || !run.is_open())
     }
 
     /// Checks that a request to join has a valid pass if it needs one, and none otherwise.
-    pub(in crate::chain) fn check_guest(
+    pub(in crate::chain) fn check_pass(
         &self,
-        config: &RunConfig,
+        run: RunView<'_>,
         join: &Join,
         id: PeerId,
         scheme: Scheme,
     ) -> Result<(), &'static str> {
-        let list = self.passes(config);
-        let list = list.filter(|list| list.check_peer(&id) == Err(Refusal::NoPass));
-        match (list, join.visit().map(|visit| visit.guest)) {
+        match (self.passes_for(run, &id), &join.guest) {
             (None, None) => Ok(()),
             (None, Some(_)) => Err("has a pass, but needs none"),
-            (Some(_), None) if self.is_open(config) => Ok(()),
+            (Some(_), None) if run.is_open() => Ok(()),
             (Some(_), None) => Err(Refusal::NoPass.reason()),
-            (Some(list), Some(guest)) => match guest.is_signed(self.agreed.run, id, scheme) {
+            (Some(list), Some(guest)) => match guest.is_signed(run.agreed.run, id, scheme) {
                 true => list.check_pass(&guest.pass).map_err(Refusal::reason),
                 false => Err(Refusal::Invalid.reason()),
             },
@@ -209,27 +190,21 @@ impl ChainState {
     }
 
     /// Drops those of the valid `changes` for which earlier ones leave no seat.
-    pub fn keep_seated(&self, config: &RunConfig, changes: &mut Vec<Change>) {
-        if let Some(mut list) = self.passes(config) {
+    pub fn keep_seated(&self, run: RunView<'_>, changes: &mut Vec<Change>) {
+        if let Some(mut list) = self.passes(run) {
             changes.retain(|change| list.seat(change));
         }
     }
 
     /// Checks that the guests of one record fit into their passes together.
-    pub(in crate::chain) fn check_seats(&self, config: &RunConfig, changes: &[&Change]) -> Result<(), RuleViolation> {
-        let list = (!changes.is_empty()).then(|| self.passes(config)).flatten();
-        match list.is_none_or(|mut list| changes.iter().all(|change| list.seat(change))) {
-            true => Ok(()),
-            false => Err(RuleViolation::Shape("admits more guests than a pass has seats")),
-        }
+    pub(in crate::chain) fn check_seats(&self, run: RunView<'_>, changes: &[&Change]) -> Result<(), RuleViolation> {
+        let list = (!changes.is_empty()).then(|| self.passes(run)).flatten();
+        let have_seats = list.is_none_or(|mut list| changes.iter().all(|change| list.seat(change)));
+        require(have_seats, "admits more guests than a pass has seats")
     }
 
-    /// Gives a new member its seat, if it came with a pass.
-    pub(in crate::chain) fn take_seat(&mut self, join: &Join, id: PeerId) {
-        if let Some(guest) = join.visit().map(|visit| visit.guest) {
-            let mut seats = self.seats();
-            seats.push((id, guest.pass.key));
-            self.ledger.set_guests(&seats);
-        }
+    /// Gives a new member a seat of its pass.
+    pub(in crate::chain) fn take_seat(&mut self, id: PeerId, pass: &Pass) {
+        self.seats.push((id, pass.key));
     }
 }

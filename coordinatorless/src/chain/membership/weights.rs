@@ -11,7 +11,7 @@
 
 use std::cmp::Reverse;
 
-use super::members::{Member, MemberStatus};
+use super::member::{Member, MemberStatus};
 use crate::config::RunConfig;
 use crate::types::*;
 

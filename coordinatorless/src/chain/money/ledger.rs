@@ -1,8 +1,8 @@
-//! The ledger: every peer's points (R29). Points are provisional until they vest (become final), and a proven cheat
+//! The ledger, which owns every peer's points (R29). Points are provisional until they vest (become final), and a proven cheat
 //! loses those that have not vested. Everything follows from the record chain in integer arithmetic (R6), so each peer
 //! that replays the chain has the same balances and the same root.
 //!
-//! **Proofs.** A member loses points ([`Ledger::fail_by`]) if it does not open its accumulators, that is, does not show an
+//! **Proofs.** A member loses points ([`Ledger::take_penalty`]) if it does not open its accumulators, that is, does not show an
 //! auditor what it has learned but not sent yet. Its later points vest only after [`REQUIRED_PROOFS`] audits have proven
 //! its work. Until then they wait and are not lost.
 //!
@@ -27,6 +27,9 @@ const SPANS: u64 = 16;
 /// Number of audits that must prove an account's work before its points vest. One or two of the auditors may be
 /// accomplices.
 pub const REQUIRED_PROOFS: u32 = 3;
+
+/// A missed audit costs this many times the rounds that one audit stands for, as in [`crate::config::unopened_costs`].
+const PENALTY_TIMES: u64 = 4;
 
 /// Points of one round, or of several merged ones, that have not vested.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
@@ -85,7 +88,8 @@ pub struct Account {
 }
 
 impl Account {
-    fn new(id: PeerId) -> Self {
+    /// An account without addresses or points.
+    pub fn new(id: PeerId) -> Self {
         Self {
             id,
             address: String::new(),
@@ -118,6 +122,11 @@ impl Account {
             }
     }
 
+    /// Whether the peer has never failed to open its accumulators.
+    pub(super) fn is_trusted(&self) -> bool {
+        self.proven_until == Round(0)
+    }
+
     /// The current liveness multiplier, in millionths.
     fn multiplier(&self, pay: Pay<'_>) -> u64 {
         liveness_millionths(self.rewarded_rounds.saturating_mul(pay.rewards.nominal_round_secs))
@@ -148,16 +157,29 @@ impl Account {
 /// All accounts, sorted by id.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Ledger {
-    /// All points that were ever granted to the accounts.
-    pub issued: u128,
-    pub accounts: Vec<Account>,
+    issued: u128,
+    accounts: Vec<Account>,
 }
 
 impl Ledger {
-    /// BLAKE3 of the ledger's canonical encoding: the `ledger_root` of the next record. A snapshot stores the ledger as
-    /// a blob with this hash.
+    /// Holds balances that no record follows, such as those of a stored run.
+    pub fn of(issued: u128, mut accounts: Vec<Account>) -> Self {
+        accounts.sort_by_key(|account| account.id);
+        Self { issued, accounts }
+    }
+
+    /// The `ledger_root` of the next record. It never equals that of a release, even if the accounts are the same (R44).
     pub fn root(&self) -> Hash {
-        Hash::of(&self.to_canonical())
+        Hash::derive("murmur/v2/ledger", &self.to_canonical())
+    }
+
+    /// All points that were ever granted to the accounts.
+    pub fn issued(&self) -> u128 {
+        self.issued
+    }
+
+    pub fn accounts(&self) -> std::slice::Iter<'_, Account> {
+        self.accounts.iter()
     }
 
     pub fn get(&self, id: &PeerId) -> Option<&Account> {
@@ -168,7 +190,7 @@ impl Ledger {
     }
 
     /// The account of a peer, created if it has none.
-    pub fn open(&mut self, id: PeerId) -> &mut Account {
+    fn open(&mut self, id: PeerId) -> &mut Account {
         let at = match self.accounts.binary_search_by_key(&id, |account| account.id) {
             Ok(at) => at,
             Err(at) => {
@@ -179,6 +201,37 @@ impl Ledger {
         &mut self.accounts[at]
     }
 
+    #[cfg(test)]
+    pub(crate) fn account_mut(&mut self, id: PeerId) -> &mut Account {
+        self.open(id)
+    }
+
+    /// Notes the address to which a peer's points are paid, and that of its key for statements.
+    pub(in crate::chain) fn set_addresses(&mut self, id: PeerId, address: &str, signer: Address) {
+        let account = self.open(id);
+        (account.address, account.signer) = (address.to_owned(), signer);
+    }
+
+    pub fn is_convicted(&self, id: &PeerId) -> bool {
+        self.get(id).is_some_and(|account| account.convicted > Round(0))
+    }
+
+    /// Notes for the statements that a peer's work in `round` was false, unless it has an earlier conviction.
+    pub(in crate::chain) fn convict(&mut self, id: PeerId, round: Round) {
+        if !self.is_convicted(&id) {
+            self.open(id).convicted = round;
+        }
+    }
+
+    /// Returns this ledger without the convictions for work after `round`.
+    pub(in crate::chain) fn with_convictions_up_to(&self, round: Round) -> Self {
+        let mut ledger = self.clone();
+        for account in ledger.accounts.iter_mut().filter(|account| account.convicted > round) {
+            account.convicted = Round(0);
+        }
+        ledger
+    }
+
     /// Returns whether a peer never earned or lost anything.
     pub fn is_unused(&self, id: &PeerId) -> bool {
         self.get(id).is_none_or(Account::is_unused)
@@ -186,7 +239,7 @@ impl Ledger {
 
     /// Removes a peer's account if the peer never earned or lost anything. Keys cost nothing, so otherwise the ledger
     /// would grow with every key that joins and leaves.
-    pub fn forget_unused(&mut self, id: &PeerId) {
+    pub(in crate::chain) fn forget_unused(&mut self, id: &PeerId) {
         if self.is_unused(id) {
             self.accounts.retain(|account| account.id != *id);
         }
@@ -200,11 +253,18 @@ impl Ledger {
         }
     }
 
+    /// Returns the points that a member would get now for training on `tokens` tokens.
+    pub(in crate::chain) fn training_points(&self, pay: Pay<'_>, id: PeerId, tokens: u64) -> u128 {
+        let new = Account::new(id);
+        let account = self.get(&id).unwrap_or(&new);
+        pay.training(account.multiplier(pay), account.tokens, tokens)
+    }
+
     /// Grants a member the points for its counted work in `round` (R29). `lives` is false if the member failed its last
     /// speed test; its liveness multiplier then does not grow.
-    pub fn grant_by(&mut self, pay: Pay<'_>, id: PeerId, round: Round, tokens: u64, lives: bool) {
+    pub(in crate::chain) fn grant(&mut self, pay: Pay<'_>, id: PeerId, round: Round, tokens: u64, lives: bool) {
+        let points = self.training_points(pay, id, tokens);
         let account = self.open(id);
-        let points = pay.training(account.multiplier(pay), account.tokens, tokens);
         account.tokens = account.tokens.saturating_add(tokens);
         account.rounds = account.rounds.saturating_add(1);
         account.rewarded_rounds = account.rewarded_rounds.saturating_add(u64::from(lives));
@@ -214,7 +274,7 @@ impl Ledger {
 
     /// Grants an auditor the reward for a proven audit of `tokens` tokens. `round` is the round whose record settles
     /// the audit. The reward vests or is lost with the auditor's other points of this round.
-    pub fn bounty_by(&mut self, pay: Pay<'_>, id: PeerId, round: Round, tokens: u64) {
+    pub(in crate::chain) fn grant_bounty(&mut self, pay: Pay<'_>, id: PeerId, round: Round, tokens: u64) {
         let account = self.open(id);
         let points = pay.audit(account.multiplier(pay), account.audits, tokens);
         account.audits = account.audits.saturating_add(1);
@@ -246,7 +306,7 @@ impl Ledger {
     /// Lets grants vest (become final) that are `vesting_rounds` old at round `now`, if enough audits have proven the
     /// account's work. `needed` gives the number of audits that an account needs. Points earned from round `minority`
     /// on are contested: members with at most half of the weight earned them alone, so their payout is not final (R21).
-    pub fn vest(
+    pub(in crate::chain) fn vest(
         &mut self,
         rewards: &RewardConfig,
         now: Round,
@@ -283,20 +343,21 @@ impl Ledger {
     }
 
     /// Makes all contested points final.
-    pub fn confirm_contested(&mut self) {
+    pub(in crate::chain) fn confirm_contested(&mut self) {
         for account in &mut self.accounts {
             account.contested = 0;
         }
     }
 
-    /// Counts an audit that proved this peer's work.
-    pub fn prove(&mut self, id: PeerId) {
+    /// Counts an audit that has matched this peer's work. That of a reliable auditor proves it at once.
+    pub(in crate::chain) fn count_match(&mut self, id: PeerId, is_reliable: bool) {
+        let least = if is_reliable { REQUIRED_PROOFS } else { 0 };
         let account = self.open(id);
-        account.proofs = account.proofs.saturating_add(1).min(REQUIRED_PROOFS);
+        account.proofs = least.max(account.proofs.saturating_add(1));
     }
 
     /// Removes all points of a peer that have not vested, and returns their number.
-    pub fn slash(&mut self, id: PeerId) -> u128 {
+    pub(in crate::chain) fn slash(&mut self, id: PeerId) -> u128 {
         let account = self.open(id);
         let points = account.provisional_points();
         account.provisional.clear();
@@ -305,7 +366,7 @@ impl Ledger {
     }
 
     /// Removes a peer's unvested points of one round, and returns their number.
-    pub fn void(&mut self, id: PeerId, round: Round) -> u128 {
+    pub(in crate::chain) fn void(&mut self, id: PeerId, round: Round) -> u128 {
         let account = self.open(id);
         let (gone, kept): (Vec<Grant>, Vec<Grant>) = account.provisional.iter().partition(|grant| grant.round == round);
         account.provisional = kept;
@@ -314,13 +375,36 @@ impl Ledger {
         points
     }
 
-    /// Penalizes a member that did not open its accumulators of `round` to an auditor. The member claimed `tokens`
-    /// tokens in this round.
-    ///
-    /// Takes `times` as many points as this claim is worth, as far as they have not vested: first those of the round
-    /// itself and of earlier rounds, then those of later ones. Afterwards the account needs new audits that prove
+    /// Penalizes a friend that did not open its accumulators of `round` to an auditor, by at most `most_times` its claim of
+    /// `tokens` tokens in this round. Returns the number of points taken.
+    pub(in crate::chain) fn penalize(
+        &mut self,
+        pay: Pay<'_>,
+        id: PeerId,
+        round: Round,
+        tokens: u64,
+        most_times: u64,
+    ) -> u128 {
+        let account = self.open(id);
+        if account.is_trusted() {
+            account.proven_until = round;
+        }
+        // Each audit of a member that is audited more often stands for fewer rounds.
+        let times = PENALTY_TIMES * account.rounds.div_ceil(account.proofs.max(1).into());
+        self.take_penalty(pay, id, round, tokens, times.min(most_times))
+    }
+
+    /// Takes `times` as many points as a claim of `tokens` tokens is worth, as far as they have not vested: first those of
+    /// `round` and of earlier rounds, then those of later ones. Afterwards the account needs new audits that prove
     /// its work. Returns the number of points taken.
-    pub fn fail_by(&mut self, pay: Pay<'_>, id: PeerId, round: Round, tokens: u64, times: u64) -> u128 {
+    pub(in crate::chain) fn take_penalty(
+        &mut self,
+        pay: Pay<'_>,
+        id: PeerId,
+        round: Round,
+        tokens: u64,
+        times: u64,
+    ) -> u128 {
         let mut points = self.void(id, round);
         let account = self.open(id);
         if account.proofs >= REQUIRED_PROOFS {
@@ -345,7 +429,7 @@ impl Ledger {
     /// Adds a strike (a failure that is no proof of cheating) at round `now`, and returns the number of strikes.
     /// Earlier strikes expire if the last one is older than `vesting_rounds`, so that an honest member's rare failures
     /// do not add up.
-    pub fn strike(&mut self, rewards: &RewardConfig, id: PeerId, now: Round) -> u32 {
+    pub(in crate::chain) fn strike(&mut self, rewards: &RewardConfig, id: PeerId, now: Round) -> u32 {
         let account = self.open(id);
         if account.last_strike.0.saturating_add(rewards.vesting_rounds) < now.0 {
             account.strikes = 0;
@@ -419,7 +503,7 @@ mod tests {
         let (id, mut ledger) = (PeerId([1; 32]), Ledger::default());
         let minority = Some(Round(4050));
         for now in (1..=5000).map(Round) {
-            ledger.grant_by(pay(&rewards), id, now, 1_000_000_000, true);
+            ledger.grant(pay(&rewards), id, now, 1_000_000_000, true);
             ledger.merge_grants(&rewards, Round(now.0.saturating_sub(16)), minority);
             ledger.vest(&rewards, now, minority, |_| 0);
             let account = ledger.get(&id).unwrap();
@@ -450,7 +534,7 @@ mod tests {
         };
         let (id, mut ledger) = (PeerId([1; 32]), Ledger::default());
         for round in (1..=16).map(Round) {
-            ledger.grant_by(pay(&rewards), id, round, 1_000_000_000, true);
+            ledger.grant(pay(&rewards), id, round, 1_000_000_000, true);
         }
         let before = ledger.clone();
         ledger.merge_grants(&rewards, Round(100), None);
@@ -496,7 +580,7 @@ mod tests {
         };
         let (id, mut ledger) = (PeerId([1; 32]), Ledger::default());
         for round in (1..=rounds).map(Round) {
-            ledger.grant_by(pay(&rewards), id, round, 10, true);
+            ledger.grant(pay(&rewards), id, round, 10, true);
         }
         (rewards, id, ledger)
     }
@@ -515,15 +599,13 @@ mod tests {
         assert_eq!(vest(&mut ledger), (0, 400, 2 + 16));
         for proof in 1..=REQUIRED_PROOFS {
             assert_eq!(vest(&mut ledger).0, 0, "before proof {proof}");
-            ledger.prove(id);
+            ledger.count_match(id, false);
         }
         assert_eq!(vest(&mut ledger), (240, 160, 16));
         assert_eq!(ledger.get(&id).unwrap().contested, 200);
-        ledger.prove(id);
-        assert_eq!(ledger.get(&id).unwrap().proofs, REQUIRED_PROOFS, "no more are counted");
         // The member does not open its accumulators of round 30, and no later audit proves its work. The penalty is 3 *
         // 10 = 30 of the 60 points of rounds 25 to 30. Only the other 30 vest.
-        assert_eq!(ledger.fail_by(pay(&rewards), id, Round(30), 10, 3), 30);
+        assert_eq!(ledger.take_penalty(pay(&rewards), id, Round(30), 10, 3), 30);
         ledger.vest(&rewards, Round(100), minority, |_| REQUIRED_PROOFS);
         let account = ledger.get(&id).unwrap();
         assert_eq!((account.vested, account.provisional_points()), (240 + 30, 100));
@@ -532,10 +614,10 @@ mod tests {
     #[test]
     fn a_failed_opening_costs_points_of_other_rounds_and_all_proofs() {
         let (rewards, id, mut ledger) = earning(12);
-        ledger.prove(id);
+        ledger.count_match(id, false);
         // The penalty for round 8 is 5 * 7 = 35 points: those of rounds 8, 7 and 6, and half of those of round 5.
-        assert_eq!(ledger.clone().fail_by(pay(&rewards), id, Round(8), 7, 5), 35);
-        assert_eq!(ledger.fail_by(pay(&rewards), id, Round(8), 7, 5), 35);
+        assert_eq!(ledger.clone().take_penalty(pay(&rewards), id, Round(8), 7, 5), 35);
+        assert_eq!(ledger.take_penalty(pay(&rewards), id, Round(8), 7, 5), 35);
         let left = |ledger: &Ledger| {
             let grants = ledger.get(&id).unwrap().provisional.iter();
             grants.map(|grant| (grant.round.0, grant.points)).collect::<Vec<_>>()
@@ -547,9 +629,12 @@ mod tests {
         );
         assert_eq!(ledger.get(&id).unwrap().proofs, 0);
         // The penalty is 6 * 10 = 60 points. Rounds 1 to 4 have 40, so it also takes points of the next rounds.
-        assert_eq!(ledger.fail_by(pay(&rewards), id, Round(4), 10, 6), 60);
+        assert_eq!(ledger.take_penalty(pay(&rewards), id, Round(4), 10, 6), 60);
         assert_eq!(left(&ledger), [(10, 5), (11, 10), (12, 10)]);
-        assert_eq!(ledger.fail_by(pay(&rewards), id, Round(12), 1_000_000, u64::MAX), 25);
+        assert_eq!(
+            ledger.take_penalty(pay(&rewards), id, Round(12), 1_000_000, u64::MAX),
+            25
+        );
         assert_eq!(left(&ledger), []);
         assert_eq!(ledger.get(&id).unwrap().unpaid, 120);
     }

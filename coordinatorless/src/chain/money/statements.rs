@@ -17,140 +17,15 @@
 //!   accepted statement named. No contract can follow that, and sponsors get their money back.
 //! - **A minority that went on alone** makes no new statements, since its points are contested (R21).
 
+pub mod ending;
+pub mod handover;
+mod signing;
+
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::ledger::Ledger;
-use crate::evm::{Address, EvmKey, MerkleTree, Word, keccak, number};
+pub use super::statement::*;
 use crate::types::*;
-use crate::wire::{Keys, Scheme};
-
-/// A description of the ledger, in the form that contracts read (`launch/contracts/src/Payout.sol`).
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub struct Statement {
-    /// The round of the record after which the ledger had this content.
-    pub round: Round,
-    /// Root of the Merkle tree over the members' final points ([`final_points`]).
-    pub root: Word,
-    /// The sum of all members' final points.
-    pub points: u128,
-    /// Root of the Merkle tree over all members that were proven to cheat ([`convicts`]). Zeros if there are none.
-    pub convicts: Word,
-    /// Hash of the list of voters that sign the next statement.
-    pub voters: Word,
-}
-
-impl Statement {
-    /// Describes the ledger after a round, and names `voters` for the next statement.
-    pub(in crate::chain) fn of(round: Round, ledger: &Ledger, voters: &[Signer]) -> Self {
-        let points = final_points(ledger);
-        Self {
-            round,
-            root: points_tree(&points).root(),
-            points: points.iter().map(|one| one.points).sum(),
-            convicts: convicts_tree(convicts(ledger)).root(),
-            voters: voters_hash(voters),
-        }
-    }
-
-    /// The digest that voters sign.
-    pub fn digest(&self, run: &RunId) -> Word {
-        let name = b"murmur/v1/statement";
-        let mut text = [0; 32];
-        text[..name.len()].copy_from_slice(name);
-        // The encoding is Solidity's `abi.encode(name, run, statement)`. It puts a text at the end, after the text's
-        // length. In the text's place is its position in bytes: here it begins after seven words.
-        let mut words = vec![number(7 * 32), run.0];
-        words.extend(self.words());
-        words.extend([number(name.len() as u128), text]);
-        keccak(words.as_flattened())
-    }
-
-    /// The statement as contracts read it.
-    pub fn words(&self) -> [Word; 5] {
-        [
-            number(self.round.0.into()),
-            self.root,
-            number(self.points),
-            self.convicts,
-            self.voters,
-        ]
-    }
-}
-
-/// A voter on statements. Contracts know only its address and its weight.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Signer {
-    pub member: PeerId,
-    /// The address of the member's second key ([`signing_address`]).
-    pub address: Address,
-    pub weight: u64,
-}
-
-/// The weight of the signers for which `counts` holds.
-pub(in crate::chain) fn weight_of(signers: &[Signer], counts: impl Fn(&PeerId) -> bool) -> u128 {
-    let counted = signers.iter().filter(|signer| counts(&signer.member));
-    counted.map(|signer| u128::from(signer.weight)).sum()
-}
-
-/// Whether the members for which `signs` holds have more than 2/3 of the signers' weight.
-pub(in crate::chain) fn has_quorum(signers: &[Signer], signs: impl Fn(&PeerId) -> bool) -> bool {
-    3 * weight_of(signers, signs) > 2 * weight_of(signers, |_| true)
-}
-
-/// The hash by which a statement names the next voters: that of Solidity's `abi.encode(voters)`, which begins with the
-/// position of the list and its length.
-pub fn voters_hash(voters: &[Signer]) -> Word {
-    let mut words = vec![number(32), number(voters.len() as u128)];
-    words.extend(
-        voters
-            .iter()
-            .flat_map(|voter| [voter.address.word(), number(voter.weight.into())]),
-    );
-    keccak(words.as_flattened())
-}
-
-/// A member's final points, and the account to which a contract pays them.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FinalPoints {
-    pub member: PeerId,
-    pub account: Address,
-    pub points: u128,
-}
-
-/// The final points of all members that have some, sorted by member. If a member's payout address is not an Ethereum
-/// address, the address of its second key is paid, so nothing is lost.
-pub fn final_points(ledger: &Ledger) -> Vec<FinalPoints> {
-    let accounts = ledger.accounts.iter().map(|account| FinalPoints {
-        member: account.id,
-        account: account.address.parse().unwrap_or(account.signer),
-        points: account.final_points(),
-    });
-    accounts.filter(|one| one.points > 0).collect()
-}
-
-/// The Merkle tree over final points, in the order of `points`.
-pub fn points_tree(points: &[FinalPoints]) -> MerkleTree {
-    MerkleTree::new(
-        points
-            .iter()
-            .map(|one| [one.member.0, one.account.word(), number(one.points)]),
-    )
-}
-
-/// The members that were proven to cheat, each with the round of its false work, sorted by member.
-pub fn convicts(ledger: &Ledger) -> Vec<(PeerId, Round)> {
-    let accounts = ledger.accounts.iter().filter(|account| account.convicted > Round(0));
-    accounts.map(|account| (account.id, account.convicted)).collect()
-}
-
-/// The Merkle tree over [`convicts`], in their order.
-pub fn convicts_tree(convicts: impl IntoIterator<Item = (PeerId, Round)>) -> MerkleTree {
-    MerkleTree::new(
-        convicts
-            .into_iter()
-            .map(|(member, round)| [member.0, number(round.0.into())]),
-    )
-}
 
 /// A statement that waits for signatures.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
@@ -158,41 +33,52 @@ pub struct OpenStatement {
     pub statement: Statement,
     /// The voters that the statement names: they sign the next one.
     pub next_voters: Vec<Signer>,
-    /// For each of [`Statements::voters`], whether it has signed. One more entry marks a hand-over.
+    /// For each of [`Statements::voters`], whether it has signed.
     pub signed: Vec<bool>,
+    /// Whether it replaces signers that leave ([`handover`]).
+    pub is_hand_over: bool,
 }
 
-impl OpenStatement {
-    /// Opens a hand-over ([`crate::chain::handover`]) that `voters` sign.
-    pub(in crate::chain) fn hand_over(statement: Statement, next_voters: Vec<Signer>, voters: &[Signer]) -> Self {
-        Self {
-            statement,
-            next_voters,
-            signed: vec![false; voters.len() + 1],
-        }
-    }
-}
-
-/// The part of the agreed state that is about statements.
+/// The owner of the signers, the open statement and the run's end.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Statements {
-    /// The voters that sign the open statement. The last accepted statement has named them, except at the run's
-    /// beginning and after four weeks without one.
-    pub voters: Vec<Signer>,
-    /// The round in which the last statement was accepted; 0 before the first.
-    pub accepted: Round,
-    pub open: Option<OpenStatement>,
+    voters: Vec<Signer>,
+    accepted: Round,
+    open: Option<OpenStatement>,
+    /// The round in which all points vest, if the last audits were over early (R31).
+    settled_early: Option<Round>,
 }
 
 impl Statements {
-    /// Whether the open statement is a hand-over ([`crate::chain::handover`]).
+    pub(in crate::chain) fn genesis(voters: Vec<Signer>) -> Self {
+        Self {
+            voters,
+            ..Self::default()
+        }
+    }
+
+    /// The voters that sign the open statement. The last accepted statement has named them, except at the run's
+    /// beginning and after four weeks without one.
+    pub fn voters(&self) -> &[Signer] {
+        &self.voters
+    }
+
+    /// The round in which the last statement was accepted; 0 before the first.
+    pub fn accepted(&self) -> Round {
+        self.accepted
+    }
+
+    pub fn open(&self) -> Option<&OpenStatement> {
+        self.open.as_ref()
+    }
+
+    /// Whether the open statement is a hand-over.
     pub fn is_handing_over(&self) -> bool {
-        let open = self.open.as_ref();
-        open.is_some_and(|open| open.signed.len() > self.voters.len())
+        self.open().is_some_and(|open| open.is_hand_over)
     }
 
     /// The signers of the open statement, and those of the next one.
-    pub(in crate::chain) fn lists(&self) -> impl Iterator<Item = &[Signer]> {
+    fn lists(&self) -> impl Iterator<Item = &[Signer]> {
         let next = self.open.as_ref().map(|open| &open.next_voters[..]);
         std::iter::once(&self.voters[..]).chain(next)
     }
@@ -203,15 +89,20 @@ impl Statements {
     }
 
     /// Whether a record contains this member's signature of the open statement.
-    pub(in crate::chain) fn has_signed(&self, member: &PeerId) -> bool {
+    pub(crate) fn has_signed(&self, member: &PeerId) -> bool {
         let signed = self.open.iter().flat_map(|open| &open.signed);
         let mut voters = self.voters.iter().zip(signed);
         voters.any(|(voter, signed)| voter.member == *member && *signed)
     }
 
+    /// Whether the open statement is accepted if the members for which `signs` holds sign it too.
+    pub(crate) fn would_accept(&self, signs: impl Fn(&PeerId) -> bool) -> bool {
+        has_quorum(&self.voters, |id| signs(id) || self.has_signed(id))
+    }
+
     /// Accepts the open statement if enough voters have signed it. `is_late` says whether more than half of the weight
     /// is enough.
-    pub(in crate::chain) fn accept(&mut self, now: Round, is_late: bool) {
+    fn accept(&mut self, now: Round, is_late: bool) {
         let Some(open) = &self.open else { return };
         let total: u128 = self.voters.iter().map(|voter| u128::from(voter.weight)).sum();
         let signed = self.voters.iter().zip(&open.signed).filter(|(_, signed)| **signed);
@@ -221,20 +112,19 @@ impl Statements {
             (self.voters, self.accepted) = (open.next_voters, now);
         }
     }
-}
 
-/// The key with which a peer signs statements. It follows from the peer's secret key, so there is no second file to
-/// keep.
-pub fn signing_key(keys: &Keys) -> EvmKey {
-    let secret = blake3::derive_key("murmur/v1/evm-key", &keys.secret());
-    EvmKey::new(&secret).unwrap_or_else(|| unreachable!("one of 2^128 hashes is no secp256k1 key"))
-}
+    /// Opens a statement about the ledger after `round`, in place of any other.
+    fn open_statement(&mut self, round: Round, ledger: &Ledger, next_voters: Vec<Signer>, is_hand_over: bool) {
+        self.open = Some(OpenStatement {
+            statement: Statement::of(round, ledger, &next_voters),
+            next_voters,
+            signed: vec![false; self.voters.len()],
+            is_hand_over,
+        });
+    }
 
-/// The address of a peer's [`signing_key`].
-pub fn signing_address(keys: &Keys) -> Address {
-    match keys.scheme() {
-        Scheme::Ed25519 => signing_key(keys).address(),
-        // Simulated peers have no second key. Any 20 bytes that differ from peer to peer will do.
-        Scheme::KeyedHash => Address(keys.id().0[..20].try_into().unwrap_or_default()),
+    #[cfg(test)]
+    pub(crate) fn parts_mut(&mut self) -> (&mut Vec<Signer>, &mut Option<OpenStatement>) {
+        (&mut self.voters, &mut self.open)
     }
 }

@@ -12,13 +12,10 @@
 
 use std::cmp::Reverse;
 
-use rkyv::{Archive, Deserialize, Serialize};
-
-use super::trust::number_of;
-use crate::chain::membership::members::Member;
+use super::{Strangers, is_seasoned};
+use crate::chain::by_id::ById;
 use crate::chain::membership::scale::next_quota;
-use crate::chain::state::ChainState;
-use crate::config::RunConfig;
+use crate::chain::view::RunView;
 use crate::types::*;
 
 /// A match is recent for so many days of rounds with their planned length. That is still a day if rounds end thirty times sooner.
@@ -27,96 +24,62 @@ const DAY_SECS: u64 = 24 * 3600;
 /// So many keys get waivers however small the run is. With more, one card could outwork a lone founder's audits.
 const FEW: usize = 4;
 
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Waivers {
-    /// The last round in which each stranger's last match is recent, sorted by id.
-    recent_until: Vec<(PeerId, u64)>,
-    /// The tokens that each active holder is entitled to in a round, sorted by id.
-    granted: Vec<(PeerId, u64)>,
-}
-
-impl ChainState {
-    /// The tokens that an active member's waiver entitles it to in a round; 0 without one.
-    pub(crate) fn waived_tokens(&self, id: &PeerId) -> u64 {
-        number_of(&self.ledger.shared_waivers().granted, id)
-    }
-
+impl Strangers {
     /// Whether a member has a waiver, or another key would get one by joining. Only the test wins a place in a full run.
-    pub(super) fn is_waived(&self, config: &RunConfig, id: &PeerId) -> bool {
-        match self.is_active(id) {
-            true => self.waived_tokens(id) > 0,
-            false if self.is_full(config) => false,
-            false => self.has_recent_match(id) && number_of(&self.ration(config, self.active().chain([*id])), id) > 0,
+    pub(super) fn is_waived(&self, run: RunView<'_>, id: &PeerId) -> bool {
+        match run.members.is_active(id) {
+            true => self.waived.of(id) > 0,
+            false if run.is_full() => false,
+            false => self.has_recent_match(run, id) && self.ration(run, run.members.active().chain([*id])).of(id) > 0,
         }
     }
 
-    fn has_recent_match(&self, id: &PeerId) -> bool {
-        self.is_recent(id, number_of(&self.ledger.shared_waivers().recent_until, id))
+    fn has_recent_match(&self, run: RunView<'_>, id: &PeerId) -> bool {
+        self.recent_until.of(id) > run.agreed.round.0 && run.ledger.get(id).is_some_and(|account| account.proofs > 0)
     }
 
-    fn is_recent(&self, id: &PeerId, until: u64) -> bool {
-        until > self.agreed.round.0 && self.ledger.get(id).is_some_and(|account| account.proofs > 0)
-    }
-
-    /// Returns those of the `keys` that get a waiver, each with its tokens, sorted by id.
-    fn ration(&self, config: &RunConfig, keys: impl Iterator<Item = PeerId>) -> Vec<(PeerId, u64)> {
-        let (settings, batch) = (self.typed_settings(config), self.batch_tokens(config));
+    /// Returns those of the `keys` that get a waiver, each with its tokens.
+    fn ration(&self, run: RunView<'_>, keys: impl Iterator<Item = PeerId>) -> ById<u64> {
+        let (settings, batch, now) = (run.settings(), run.batch_tokens(), run.agreed.round);
         let most = settings.membership.largest_quota(&settings.scale);
-        let (tested, season) = (self.efforts().tested, self.season(config));
-        let is_seasoned = |member: &Member| self.seasoned_tokens(member, season).is_some();
         let claim = |id: PeerId| {
-            let member = self.member(&id);
-            let matched = member.map_or_else(|| self.standing(id).confirmed_tokens, |one| one.confirmed_tokens);
-            let tokens = next_quota(matched / batch).min(most) * batch;
-            let delivered = member.and_then(|one| self.lately(one)).unwrap_or(0);
-            let has_result = number_of(&tested, &id) > 0;
-            let work = self.ledger.get(&id).map_or(0, |account| account.tokens);
+            let tokens = next_quota(run.members.confirmed_tokens(&id) / batch).min(most) * batch;
+            let delivered = run.members.get(&id).and_then(|one| one.lately(now)).unwrap_or(0);
+            let has_result = self.tested.of(&id) > 0;
+            let work = run.ledger.get(&id).map_or(0, |account| account.tokens);
             ((has_result, delivered < tokens / 2, Reverse(work)), id, tokens)
         };
-        let claimants = keys.filter(|id| self.has_recent_match(id) && !self.member(id).is_some_and(is_seasoned));
+        let claimants = keys.filter(|id| self.has_recent_match(run, id) && !is_seasoned(run, id));
         let mut claims: Vec<_> = claimants.map(claim).collect();
         claims.sort_unstable();
-        let trusted = self.ledger.trusted().unwrap_or_default();
-        let settled = (self.working()).filter(|(one, _)| trusted.binary_search(&one.id).is_ok() || is_seasoned(one));
+        let is_settled = |id: &PeerId| !run.members.is_stranger(id) || is_seasoned(run, id);
+        let settled = run.members.working(now).filter(|(one, _)| is_settled(&one.id));
         let (room, mut total) = (settled.map(|(_, tokens)| tokens / batch).sum::<u64>() / 2, 0);
         let fitting = claims.into_iter().enumerate().map_while(|(at, (_, id, tokens))| {
             total += tokens / batch;
             (at < FEW || total <= room).then_some((id, tokens))
         });
-        let mut granted: Vec<(PeerId, u64)> = fitting.collect();
-        granted.sort_unstable();
-        granted
+        fitting.collect()
     }
 
     /// Grants the waivers of the next round, and drops the claims that have expired. Nothing changes while nobody trains.
-    pub(in crate::chain) fn grant_waivers(&mut self, config: &RunConfig) {
-        let Some(mut waivers) = self.ledger.waivers().filter(|_| !self.is_idle(config)) else {
+    pub(in crate::chain) fn grant_waivers(&mut self, run: RunView<'_>) {
+        if !run.has_validators || run.is_idle() {
             return;
-        };
-        waivers.granted = self.ration(config, self.active());
-        waivers.recent_until.retain(|(id, until)| self.is_recent(id, *until));
-        self.ledger.set_waivers(&waivers);
+        }
+        self.waived = self.ration(run, run.members.active());
+        let recent = self
+            .recent_until
+            .iter()
+            .filter(|(id, _)| self.has_recent_match(run, id));
+        self.recent_until = recent.collect();
     }
 
     /// Notes that an audit has matched a member's work of this round.
-    pub(in crate::chain) fn renew_claim(&mut self, config: &RunConfig, id: PeerId, round: Round) {
-        if !self.is_stranger(&id) {
-            return;
-        }
-        let mut waivers = self.ledger.waivers().unwrap_or_default();
-        let until = round.0 + (RECENT_DAYS * DAY_SECS).div_ceil(config.rewards.nominal_round_secs);
-        match waivers.recent_until.binary_search_by_key(&id, |(id, _)| *id) {
-            Ok(at) => waivers.recent_until[at].1 = until,
-            Err(at) => waivers.recent_until.insert(at, (id, until)),
-        }
-        self.ledger.set_waivers(&waivers);
-    }
-
-    /// Takes a key's claim to a waiver, until its next match.
-    pub(super) fn revoke_claim(&mut self, id: &PeerId) {
-        if let Some(mut waivers) = self.ledger.waivers() {
-            waivers.recent_until.retain(|(other, _)| other != id);
-            self.ledger.set_waivers(&waivers);
+    pub(in crate::chain) fn renew_claim(&mut self, run: RunView<'_>, id: PeerId, round: Round) {
+        if run.members.is_stranger(&id) {
+            let rounds = (RECENT_DAYS * DAY_SECS).div_ceil(run.config.rewards.nominal_round_secs);
+            self.recent_until.insert(id, round.0 + rounds);
         }
     }
 }

@@ -15,28 +15,19 @@
 //! **An amendment on a branch that loses** is lost with it. Its author's peer sends it again if the other branch has
 //! passed none.
 
-use std::collections::BTreeSet;
-
-use rkyv::{Archive, Deserialize, Serialize};
-
-use super::charter::{Passed, Restore};
-use super::{batches, sets};
-use crate::chain::limits;
-use crate::chain::membership::scale::size_for;
-use crate::chain::state::ChainState;
-use crate::chain::violation::RuleViolation;
+use super::sets;
+use crate::chain::view::RunView;
 use crate::config::RunConfig;
 use crate::config::steering::{check_amendable, keys, needs_vote_by_hand};
-use crate::fault_injection::{Bug, planted};
+pub use crate::types::steering::{Amendment, Ballot, Enactment};
+use crate::types::steering::{CastBallot, Restore};
 use crate::types::*;
-use crate::wire::{Canonical, Keys, Scheme, Signed};
+use crate::wire::{Body, Canonical, Keys, Signed};
 
 /// The most bytes of an amendment.
 pub const MAX_AMENDMENT: usize = 8 << 10;
 /// The most characters of a reason.
 pub const MAX_REASON: usize = 500;
-/// The most bytes of the charter, which is part of every state: about 600 amendments of a few settings each.
-const MAX_CHARTER: usize = 256 << 10;
 /// Seconds for which an amendment may be open.
 const OPEN_SECS: u64 = 14 * 24 * 3600;
 /// The settings that an amendment may remove, since their absence has a meaning.
@@ -49,53 +40,33 @@ const OPTIONAL: &[&str] = &[
     "training.optimizer.ramp",
 ];
 
-/// A proposal to change a run.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct Amendment {
-    pub run: RunId,
-    /// The id of the last amendment that has passed, apart from appended portions; zeros if there is none.
-    pub after: Hash,
-    pub author: PeerId,
-    /// Keys of settings in ascending order, with their values in TOML. An empty value removes a setting.
-    pub set: Vec<(String, String)>,
-    pub restore: Option<Restore>,
-    /// The first round whose record may contain the amendment.
-    pub earliest: Round,
-    /// The last such round.
-    pub expires: Round,
-    pub reason: String,
-}
-
-/// A vote on an amendment. A yes also says that its signer is ready for the change.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct Ballot {
-    pub amendment: Hash,
-    pub yes: bool,
-}
-
-/// An amendment with the signatures of the ballots that pass it, sorted by voter.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Enactment {
-    pub amendment: Amendment,
-    pub ballots: Vec<(PeerId, Signature)>,
-}
-
 impl Amendment {
-    /// Begins an amendment to the run at `state`, which changes nothing yet and is open for about a week.
-    pub fn new(state: &ChainState, first: &RunConfig, author: PeerId, reason: String) -> Self {
-        let earliest = state.agreed.round.next();
+    /// Begins an amendment to this run, which changes nothing yet and is open for about a week.
+    pub fn new(run: RunView<'_>, author: PeerId, reason: String) -> Self {
+        let earliest = run.next_round();
         Self {
-            run: state.agreed.run,
-            after: state.charter().last_change_id(),
+            run: run.agreed.run,
+            after: run.charter.last_change_id(),
             author,
             set: Vec::new(),
             restore: None,
             earliest,
-            expires: Round(earliest.0.saturating_add(open_rounds(first) / 2)),
+            expires: Round(earliest.0.saturating_add(open_rounds(run.config) / 2)),
             reason,
         }
+    }
+
+    /// Returns the message that proposes this amendment. `keys` must be the author's.
+    pub fn sign(&self, keys: &Keys) -> Signed {
+        keys.sign(&Body::Amendment(Box::new(self.clone())))
+    }
+
+    /// Returns the amendment in a message of its author.
+    pub fn of(message: &Signed) -> Option<Self> {
+        let Body::Amendment(amendment) = &message.body else {
+            return None;
+        };
+        (amendment.author == message.signer).then(|| Self::clone(amendment))
     }
 
     pub fn id(&self) -> Hash {
@@ -112,7 +83,7 @@ impl Amendment {
         self.only_sets_paused(true)
     }
 
-    fn only_sets_paused(&self, paused: bool) -> bool {
+    pub(super) fn only_sets_paused(&self, paused: bool) -> bool {
         self.restore.is_none() && self.set == [(keys::PAUSED.to_owned(), paused.to_string())]
     }
 
@@ -122,7 +93,7 @@ impl Amendment {
     }
 
     /// Checks everything that does not depend on the run.
-    fn check_form(&self) -> Result<(), String> {
+    pub(super) fn check_form(&self) -> Result<(), String> {
         if self.to_canonical().len() > MAX_AMENDMENT {
             return Err(format!("it is longer than {MAX_AMENDMENT} bytes"));
         }
@@ -160,6 +131,10 @@ impl Ballot {
     pub fn sign(&self, run: RunId, keys: &Keys) -> Signed {
         keys.sign(&self.body(run))
     }
+
+    pub(crate) fn body(self, run: RunId) -> Body {
+        Body::Ballot(CastBallot { run, ballot: self })
+    }
 }
 
 impl Record {
@@ -170,214 +145,6 @@ impl Record {
 }
 
 /// The number of rounds for which an amendment may be open.
-fn open_rounds(first: &RunConfig) -> u64 {
+pub(super) fn open_rounds(first: &RunConfig) -> u64 {
     (OPEN_SECS / first.rewards.nominal_round_secs).max(64)
-}
-
-impl ChainState {
-    /// Whether the next record may still contain an amendment: the last points are not due yet.
-    pub fn takes_amendments(&self, first: &RunConfig) -> bool {
-        let next = self.agreed.round.next();
-        self.settles_in(first).is_none_or(|round| round > next)
-    }
-
-    /// Checks that an amendment is open: the next record or a later one may contain it. Returns the settings that it
-    /// would give.
-    ///
-    /// # Errors
-    /// The reason why it cannot pass, in words for users.
-    pub fn check_amendment(&self, first: &RunConfig, amendment: &Amendment) -> Result<RunConfig, String> {
-        let (charter, next) = (self.charter(), self.agreed.round.next());
-        amendment.check_form()?;
-        if amendment.run != self.agreed.run {
-            return Err("it is for another run".to_owned());
-        }
-        if amendment.after != charter.last_change_id() {
-            return Err("another amendment has passed since it was written".to_owned());
-        }
-        if amendment.expires < next.max(amendment.earliest) {
-            return Err(format!("it has expired after round {}", amendment.expires));
-        }
-        if amendment.expires.0 > next.0.saturating_add(open_rounds(first)) {
-            return Err("it would be open for more than two weeks".to_owned());
-        }
-        if !self.takes_amendments(first) {
-            return Err("the run is ending, and its points are final".to_owned());
-        }
-        // Peers follow a pause at once, and each one that passed would let all other amendments lapse.
-        if amendment.only_pauses() && self.is_paused() {
-            return Err("the run is paused already".to_owned());
-        }
-        let present = self.typed_settings(first);
-        let following = batches::consequences(self, first, &amendment.set)?;
-        let added: usize = following.iter().map(|setting| setting.to_canonical().len()).sum();
-        let is_full = charter.to_canonical().len() + amendment.to_canonical().len() + added > MAX_CHARTER;
-        if is_full && !(self.is_paused() && amendment.only_sets_paused(false)) {
-            return Err("the run has had as many amendments as its state can hold".to_owned());
-        }
-        let is_earlier = |old: Restore| old.round < self.agreed.round && old.tokens <= self.agreed.tokens;
-        if !amendment.restore.is_none_or(is_earlier) {
-            return Err("it goes back to a round that is not over yet".to_owned());
-        }
-        sets::check(&present.mix, self.agreed.next_batch, &amendment.set)?;
-        let amended = self.settings(first).with(amendment.set.iter().chain(&following))?;
-        let typed = amended.to_typed();
-        self.deciders().check_amendment(first, amendment, &typed)?;
-        amended.validate().map_err(|error| error.to_string())?;
-        let places = limits::max_commits(amended.storage.max_contribution_bytes);
-        let (from, size) = (typed.scale.slices_from, charter.size(self.agreed.round.next()));
-        let stays_sliced = (1..=places as u64).contains(&from) && size >= size_for(from);
-        if (amendment.sets(keys::MAX_CONTRIBUTION) || (amendment.sets(keys::SLICES_FROM) && !stays_sliced))
-            && places < self.active().count().saturating_add(self.limits(first).changes)
-        {
-            return Err(format!(
-                "a record could count only {places} such long contributions, which is too few for this run's members"
-            ));
-        }
-        let barred = typed.steering.barred;
-        if self.agreed.weights.iter().all(|(id, _)| barred.contains(id)) && !amendment.sets(keys::VALIDATORS) {
-            return Err("it would remove all voters".to_owned());
-        }
-        Ok(amended)
-    }
-
-    /// Whether this key may propose an amendment: that of a steward or an established voter.
-    pub fn may_propose(&self, first: &RunConfig, id: &PeerId) -> bool {
-        self.is_established(id) || self.typed_settings(first).steering.stewards.contains(id)
-    }
-
-    /// The voters of the next record, sorted. In an idle run, they include the former voters.
-    pub(in crate::chain) fn voters_with_leavers(&self, first: &RunConfig) -> Vec<(PeerId, u64)> {
-        if self.is_idle(first) {
-            let barred = self.barred();
-            let frozen = self.weights_among(first, |member| !barred.contains(&member.id));
-            if !frozen.is_empty() {
-                return frozen;
-            }
-        }
-        self.agreed.weights.clone()
-    }
-
-    /// Whether the members for which `says_yes` holds have the weight to pass an amendment.
-    pub fn has_enough_ballots(
-        &self,
-        first: &RunConfig,
-        amendment: &Amendment,
-        says_yes: impl Fn(&PeerId) -> bool,
-    ) -> bool {
-        let (part, of) = self.deciders().majority(first);
-        self.deciders().groups(first, amendment).iter().all(|group| {
-            let weight = |(_, weight): &(PeerId, u64)| u128::from(*weight);
-            let total: u128 = group.iter().map(weight).sum();
-            let yes: u128 = group.iter().filter(|(id, _)| says_yes(id)).map(weight).sum();
-            yes * u128::from(of) > total * u128::from(part)
-        })
-    }
-
-    /// Returns the voters for which `says_yes` holds, if their ballots pass an open amendment in the
-    /// next record.
-    pub(crate) fn passing_voters(
-        &self,
-        first: &RunConfig,
-        amendment: &Amendment,
-        says_yes: impl Fn(&PeerId) -> bool,
-    ) -> Option<Vec<PeerId>> {
-        if amendment.earliest > self.agreed.round.next() || !self.has_enough_ballots(first, amendment, &says_yes) {
-            return None;
-        }
-        let counted = self.deciders().groups(first, amendment).into_iter().flatten();
-        let agreeing: BTreeSet<PeerId> = counted.map(|(id, _)| id).filter(says_yes).collect();
-        Some(agreeing.into_iter().collect())
-    }
-
-    /// Checks that the next record may pass this amendment.
-    pub(in crate::chain) fn check_enactment(
-        &self,
-        first: &RunConfig,
-        Enactment { amendment, ballots }: &Enactment,
-        scheme: Scheme,
-    ) -> Result<(), RuleViolation> {
-        self.check_amendment(first, amendment)
-            .map_err(|found| RuleViolation::Differs {
-                what: "amendment",
-                expected: "an open one".to_owned(),
-                found,
-            })?;
-        let signers: Vec<PeerId> = ballots.iter().map(|(id, _)| *id).collect();
-        if self.passing_voters(first, amendment, |id| signers.contains(id)) != Some(signers) {
-            return Err(RuleViolation::Shape(
-                "its amendment comes too early, lacks weight, or has ballots that do not count",
-            ));
-        }
-        let body = Ballot::new(amendment.id(), true).body(amendment.run);
-        for &(signer, signature) in ballots {
-            let body = body.clone();
-            if !body.is_signed_by(signer, signature, scheme) {
-                return Err(RuleViolation::Refused {
-                    what: "ballot",
-                    member: signer,
-                    why: "invalid signature",
-                });
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the root that the next record must name, if the last record has restored a model.
-    pub(in crate::chain) fn restored_root(&self) -> Option<Hash> {
-        let charter = self.charter();
-        let last = charter.passed().last().filter(|last| last.round == self.agreed.round)?;
-        Some(last.restore?.model_root)
-    }
-
-    /// Puts an amendment into force. This state has counted the work of the amendment's record, and has its round.
-    pub(in crate::chain) fn enact(&mut self, first: &RunConfig, amendment: Amendment) {
-        let (charter, round) = (self.charter(), self.agreed.round);
-        let (idle_after, frozen) = (self.idle_after(first), self.deciders().weights(first));
-        let discarded = amendment
-            .restore
-            .map(|old| self.agreed.tokens.saturating_sub(old.tokens));
-        let following = batches::consequences(self, first, &amendment.set)
-            .unwrap_or_else(|reason| unreachable!("an amendment passes only with a valid size: {reason}"));
-        if !following.is_empty() {
-            self.agreed.retry_queue.clear();
-        }
-        let mut passed = Passed {
-            id: amendment.id(),
-            round,
-            author: amendment.author,
-            reason: amendment.reason,
-            set: [
-                sets::dated(&self.typed_settings(first).mix, amendment.set, self.agreed.next_batch),
-                following,
-            ]
-            .concat(),
-            restore: amendment.restore,
-            discarded_tokens: discarded.unwrap_or(charter.discarded_tokens(round)),
-            idle_rounds: round.0 - charter.training_round(round),
-        };
-        self.ledger.set_charter(&charter.with(passed.clone()));
-        if let Some(since) = idle_after.filter(|_| !self.is_idle(first)) {
-            self.ledger.set_frozen_weights(&frozen);
-            passed.idle_rounds += round.0.saturating_sub(since.0);
-            self.ledger.set_charter(&charter.with(passed));
-        }
-        if amendment.restore.is_some() {
-            self.agreed.retry_queue.clear();
-            // Members would otherwise go on sending what they have learned for the discarded model.
-            for member in self
-                .agreed
-                .members
-                .iter_mut()
-                .filter(|_| !planted(Bug::KeepAccumulators))
-            {
-                member.accumulator = first.verification.accumulator_zero;
-            }
-        }
-        // The other members may leave with the same record. A run always keeps a member.
-        let barred = self.barred();
-        if !self.active().all(|id| barred.contains(&id)) {
-            barred.iter().for_each(|id| self.deactivate(id));
-        }
-    }
 }

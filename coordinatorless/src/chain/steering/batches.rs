@@ -5,25 +5,23 @@
 //! stage keeps its place in the text, and so gets another first batch.
 
 use super::sets::{STAGE, is_data_key};
-use crate::chain::state::ChainState;
-use crate::config::RunConfig;
+use crate::chain::view::RunView;
 use crate::config::mix::{BATCHES, batch_size};
 use crate::config::steering::{keys, read_value};
 
-/// Returns the settings that follow from an amendment's `set` if it passes at `state`; none if it keeps the size.
-pub(in crate::chain) fn consequences(
-    state: &ChainState,
-    first: &RunConfig,
-    set: &[(String, String)],
-) -> Result<Vec<(String, String)>, String> {
+/// Returns the settings that follow from an amendment's `set` if it passes now; none if it keeps the size.
+pub(super) fn consequences(run: RunView<'_>, set: &[(String, String)]) -> Result<Vec<(String, String)>, String> {
     let Some((_, text)) = set.iter().find(|(key, _)| key == keys::BATCH_SEQUENCES) else {
         return Ok(Vec::new());
     };
     if set.iter().any(|(key, _)| is_data_key(key)) {
         return Err("the size of a batch and the mix of texts need an amendment each".to_owned());
     }
-    let size = batch_size(&read_value(text)?.ok_or("a batch needs a size")?, first.data.seq_len)?;
-    let (mix, next) = (&state.typed_settings(first).mix, state.agreed.next_batch);
+    let size = batch_size(
+        &read_value(text)?.ok_or("a batch needs a size")?,
+        run.config.data.seq_len,
+    )?;
+    let (mix, next) = (&run.settings().mix, run.batches.next_batch());
     let planned = || mix.stages().filter(|(from, _)| *from > next);
     let mut all = vec![(format!("training.{BATCHES}.{next}"), size.to_string())];
     all.extend(planned().map(|(from, _)| (format!("{STAGE}{from}"), String::new())));

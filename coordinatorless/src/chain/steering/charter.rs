@@ -1,10 +1,9 @@
 //! The charter: the amendments that have passed on a branch, and the settings that follow from them (R32).
 //!
 //! The settings of a round are those of `run.toml`, with all amendments of earlier records laid over them. `run.toml`
-//! never changes, so the run keeps its id, and tickets, signatures and contracts stay valid. The functions of
-//! [`ChainState`] take these first settings, and consult the charter themselves.
+//! never changes, so the run keeps its id, and tickets, signatures and contracts stay valid. The chain's functions
+//! take these first settings, and consult the charter themselves.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
 use rkyv::{Archive, Deserialize, Serialize};
@@ -12,28 +11,14 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::decoded::{self, Decoded};
 use super::sets::is_portion;
 use crate::chain::membership::scale::{FIRST_SIZE, size_for};
-use crate::chain::money::ledger::Pay;
-use crate::chain::state::ChainState;
 use crate::config::scale::Slicing;
 use crate::config::{BLANK, RunConfig, TypedSettings};
 use crate::fault_injection::{Bug, planted};
+pub use crate::types::steering::Restore;
 use crate::types::*;
 
 /// The number of past sizes that a charter keeps even if no peer needs them, so that users can audit old rounds.
 const KEPT_SIZES: usize = 64;
-
-/// An earlier model to which a run goes back (R33).
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct Restore {
-    /// The round after which the run had this model. 0 stands for the model with which it began.
-    pub round: Round,
-    pub model_root: Hash,
-    /// Length of the model's snapshot in bytes.
-    pub model_len: u64,
-    /// The tokens from which this model has learned.
-    pub tokens: u64,
-}
 
 impl Restore {
     pub fn new(round: Round, model_root: Hash, model_len: u64, tokens: u64) -> Self {
@@ -64,7 +49,7 @@ pub struct Passed {
     pub idle_rounds: u64,
 }
 
-/// The amendments that have passed on a branch, and the sizes that the run has had on it.
+/// The owner of the settings: the amendments that have passed on a branch, and the sizes that the run has had on it.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Charter {
     passed: Vec<Passed>,
@@ -146,6 +131,37 @@ impl Charter {
         self.in_force(round).last().map_or(0, |last| last.discarded_tokens)
     }
 
+    /// Returns how many of the `counted` tokens are in that model.
+    pub(in crate::chain) fn model_tokens(&self, counted: u64, round: Round) -> u64 {
+        counted.saturating_sub(self.discarded_tokens(round))
+    }
+
+    /// Whether an amendment has paused the run before `round`.
+    pub(in crate::chain) fn is_paused(&self, round: Round) -> bool {
+        self.typed_settings(&BLANK, round).steering.paused
+    }
+
+    /// The keys that an amendment has barred from the run before `round`.
+    pub(in crate::chain) fn barred(&self, round: Round) -> Vec<PeerId> {
+        self.typed_settings(&BLANK, round).steering.barred.clone()
+    }
+
+    /// The round of the last amendment's record.
+    pub(in crate::chain) fn last_amended(&self) -> Option<Round> {
+        self.passed.last().map(|last| last.round)
+    }
+
+    /// Returns the root of the model that the record of `round` has restored, if it is the last one with an amendment.
+    pub(in crate::chain) fn restored_root(&self, round: Round) -> Option<Hash> {
+        let last = self.passed.last().filter(|last| last.round == round)?;
+        Some(last.restore?.model_root)
+    }
+
+    /// The bound on the traces of an audit of `round`.
+    pub fn trace_bound(&self, first: &RunConfig, round: Round) -> f64 {
+        self.typed_settings(first, round).verification.trace_bound
+    }
+
     /// The most bytes of a contribution to `round`.
     pub fn max_contribution_bytes(&self, first: &RunConfig, round: Round) -> u64 {
         self.typed_settings(first, round).storage.max_contribution_bytes
@@ -175,8 +191,18 @@ impl Charter {
         }
     }
 
+    /// Returns this charter with another size from `round` on, if so many `working` members need one.
+    pub(in crate::chain) fn resized(&self, first: &RunConfig, round: Round, working: u64) -> Option<Self> {
+        let (scale, size) = (self.typed_settings(first, round).scale, self.size(round));
+        let has_shrunk = working > 0 && size_for(2 * working) <= size && size > FIRST_SIZE;
+        if (scale.line_mbit == 0.0 && scale.slices == 0) || !(working > size || has_shrunk) {
+            return None;
+        }
+        Some(self.with_size(round, size_for(working), oldest_needed(first, round)))
+    }
+
     /// Returns this charter with another size from `round` on. It may forget the sizes of rounds before `needed`.
-    pub(in crate::chain) fn resized(&self, round: Round, size: u64, needed: Round) -> Self {
+    pub(in crate::chain) fn with_size(&self, round: Round, size: u64, needed: Round) -> Self {
         let outdated = self
             .sizes
             .partition_point(|(from, _)| *from <= needed)
@@ -211,54 +237,11 @@ impl Charter {
     }
 }
 
-impl ChainState {
-    /// Returns the settings of the next round. `first` are those of `run.toml`.
-    pub fn settings<'a>(&self, first: &'a RunConfig) -> Cow<'a, RunConfig> {
-        let charter = self.charter();
-        match charter.passed.is_empty() {
-            true => Cow::Borrowed(first),
-            false => Cow::Owned(charter.settings(first, self.agreed.round.next())),
-        }
-    }
-
-    /// The tokens from which the model has learned: all that were counted, without those that rollbacks have discarded.
-    pub fn model_tokens(&self) -> u64 {
-        let discarded = self.charter().discarded_tokens(self.agreed.round.next());
-        self.agreed.tokens.saturating_sub(discarded)
-    }
-
-    /// What work earns in the next round.
-    pub fn pay<'a>(&self, first: &'a RunConfig) -> Pay<'a> {
-        Pay::new(&first.rewards)
-    }
-
-    /// The tokens in a batch of the next round.
-    pub(crate) fn batch_tokens(&self, first: &RunConfig) -> u64 {
-        self.charter().batch_tokens(first, self.agreed.round.next())
-    }
-
-    /// Returns the settings of the next round in their types.
-    pub fn typed_settings(&self, first: &RunConfig) -> Arc<TypedSettings> {
-        self.charter().typed_settings(first, self.agreed.round.next())
-    }
-
-    /// The number of tokens in the model at which training ends (R31).
-    pub fn end_tokens(&self, first: &RunConfig) -> Option<u64> {
-        self.typed_settings(first).end_tokens
-    }
-
-    /// Whether an amendment has paused the run.
-    pub fn is_paused(&self) -> bool {
-        self.typed_settings(&BLANK).steering.paused
-    }
-
-    /// The keys that an amendment has barred from the run.
-    pub fn barred(&self) -> Vec<PeerId> {
-        self.typed_settings(&BLANK).steering.barred.clone()
-    }
-
-    /// The bound on the traces of an audit of `round`.
-    pub fn trace_bound(&self, first: &RunConfig, round: Round) -> f64 {
-        self.charter().typed_settings(first, round).verification.trace_bound
-    }
+/// The oldest round whose contributions a peer may still apply or audit, with a wide margin.
+fn oldest_needed(first: &RunConfig, now: Round) -> Round {
+    let kept = first
+        .storage
+        .snapshot_rounds
+        .saturating_add(first.verification.verdict_rounds);
+    Round(now.0.saturating_sub(kept.saturating_mul(8)))
 }

@@ -5,29 +5,18 @@
 //!
 //! A voter with more than a third of the weight needs no countersignature, because the run must trust it in any case.
 
-use rkyv::{Archive, Deserialize, Serialize};
-
 use super::seats::Seats;
 use super::slices::SignedSum;
-use crate::chain::state::ChainState;
+use crate::chain::view::RunView;
 use crate::chain::violation::{RuleViolation, require};
-use crate::config::RunConfig;
-use crate::types::*;
-use crate::wire::{Scheme, Signed};
-
-/// A fellow's message about a sum of the round in progress.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Opinion {
-    pub slot: Slot,
-    pub slice: u32,
-    pub summer: PeerId,
-    /// The name of the sum, which covers all that its summer has signed.
-    pub blob: Hash,
-    /// Whether the fellow has computed the same sum. If not, the round need not wait for its countersignature.
-    pub confirms: bool,
-}
+pub use crate::types::sums::{Countersignature, Opinion};
+use crate::wire::{Body, Scheme, Signed};
 
 impl Opinion {
+    pub(crate) fn body(&self) -> Body {
+        Body::Opinion(*self)
+    }
+
     pub fn on(signed: &SignedSum, confirms: bool) -> Self {
         Self {
             slot: signed.sum.slot,
@@ -39,71 +28,42 @@ impl Opinion {
     }
 }
 
-/// The signature of an [`Opinion`] that confirms the record's sum of a slice.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Countersignature {
-    pub slice: u32,
-    pub fellow: PeerId,
-    pub signature: Signature,
+/// Whether a sum of the next round counts only with a countersignature.
+pub(crate) fn is_needed(run: RunView<'_>, seats: &Seats, signed: &SignedSum) -> bool {
+    let is_heavy = || {
+        let voters = run.voters();
+        voters.honest(voters.weight_of(&signed.summer))
+    };
+    seats.of(signed.slice()).len() > 1 && run.has_validators && !is_heavy()
 }
 
-/// The fellows that have countersigned a round's sums, each after its slice.
-pub type Countersigners = (Slot, Vec<(u32, PeerId)>);
-
-impl ChainState {
-    /// Whether a sum of the next round counts only with a countersignature.
-    pub(crate) fn needs_countersignature(&self, seats: &Seats, signed: &SignedSum) -> bool {
-        let is_heavy = || {
-            let voters = self.voters();
-            voters.honest(voters.weight_of(&signed.summer))
-        };
-        seats.of(signed.slice()).len() > 1 && self.has_validators() && !is_heavy()
-    }
-
-    /// Checks that a record has exactly the countersignatures that its sums need.
-    pub(in crate::chain) fn check_countersignatures(
-        &self,
-        config: &RunConfig,
-        sums: &[SignedSum],
-        found: &[Countersignature],
-        scheme: Scheme,
-    ) -> Result<(), RuleViolation> {
-        let (seats, mut found) = (self.summers(config), found.iter());
-        for signed in sums.iter().filter(|one| self.needs_countersignature(&seats, one)) {
-            let is_valid = |one: &Countersignature| {
-                let message = Signed {
-                    signer: one.fellow,
-                    body: Opinion::on(signed, true).body(),
-                    signature: one.signature,
-                };
-                one.slice == signed.sum.slice
-                    && seats.fellows(signed.slice(), signed.summer).any(|id| id == one.fellow)
-                    && message.verify(scheme).is_ok()
+/// Checks that a record has exactly the countersignatures that its sums need.
+pub(in crate::chain) fn check(
+    run: RunView<'_>,
+    seats: &Seats,
+    sums: &[SignedSum],
+    found: &[Countersignature],
+    scheme: Scheme,
+) -> Result<(), RuleViolation> {
+    let mut found = found.iter();
+    for signed in sums.iter().filter(|one| is_needed(run, seats, one)) {
+        let is_valid = |one: &Countersignature| {
+            let message = Signed {
+                signer: one.fellow,
+                body: Opinion::on(signed, true).body(),
+                signature: one.signature,
             };
-            if !found.next().is_some_and(is_valid) {
-                return Err(RuleViolation::Refused {
-                    what: "sum",
-                    member: signed.summer,
-                    why: "no other summer of its slice has countersigned it",
-                });
-            }
-        }
-        require(found.next().is_none(), "it has a countersignature that no sum needs")
-    }
-
-    /// Notes the countersigners of the record of `slot`, and forgets those of rounds that are not `is_open` for disputes.
-    pub(super) fn note_countersigners(&mut self, slot: Slot, new: &[Countersignature], is_open: impl Fn(Slot) -> bool) {
-        let Some(mut rounds) = (self.ledger.countersigners()).or_else(|| (!new.is_empty()).then(Vec::new)) else {
-            return;
+            one.slice == signed.sum.slice
+                && seats.fellows(signed.slice(), signed.summer).any(|id| id == one.fellow)
+                && message.verify(scheme).is_ok()
         };
-        rounds.push((slot, new.iter().map(|one| (one.slice, one.fellow)).collect()));
-        rounds.retain(|(slot, fellows)| is_open(*slot) && !fellows.is_empty());
-        self.ledger.set_countersigners(&rounds);
+        if !found.next().is_some_and(is_valid) {
+            return Err(RuleViolation::Refused {
+                what: "sum",
+                member: signed.summer,
+                why: "no other summer of its slice has countersigned it",
+            });
+        }
     }
-
-    /// Returns the fellow that has countersigned a counted sum.
-    pub(super) fn countersigner(&self, slot: Slot, slice: u32) -> Option<PeerId> {
-        let (_, fellows) = self.ledger.countersigners()?.into_iter().find(|(of, _)| *of == slot)?;
-        fellows.iter().find(|(of, _)| *of == slice).map(|(_, id)| *id)
-    }
+    require(found.next().is_none(), "it has a countersignature that no sum needs")
 }

@@ -18,48 +18,22 @@
 
 use std::borrow::Cow;
 
-use rkyv::{Archive, Deserialize, Serialize};
-
 pub use super::seats::SUMMERS;
 use super::seats::Seats;
 use crate::chain::limits;
-use crate::chain::state::ChainState;
+use crate::chain::membership::members::Members;
+use crate::chain::view::RunView;
 use crate::chain::violation::RuleViolation;
 use crate::chain::violation::require;
-use crate::config::RunConfig;
-use crate::config::scale::Slicing;
+pub use crate::types::sums::{SignedSum, Sum};
 use crate::types::*;
-use crate::wire::{Canonical, Keys, Scheme, Signed};
-
-/// A summer's description of one slice's sum.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct Sum {
-    /// Run, branch and round; view 0.
-    pub slot: Slot,
-    pub slice: u32,
-    /// Root of the model from which the members trained.
-    pub model_root: Hash,
-    /// The members whose pieces are in the sum.
-    pub members: MemberSet,
-    /// Hash of the list of their signed commits, which the summer serves to auditors. A lying member may have shown the summer
-    /// another commit than the record has.
-    pub inputs: Hash,
-    pub shards: Vec<Hash>,
-    /// Total size of the shards, in bytes, as the summer says.
-    pub len: u64,
-}
-
-/// A sum with its summer's signature, as records contain it.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct SignedSum {
-    pub summer: PeerId,
-    pub sum: Sum,
-    pub signature: Signature,
-}
+use crate::wire::{Body, Canonical, Keys, Scheme, Signed};
 
 impl Sum {
+    pub(crate) fn body(&self) -> Body {
+        Body::Sum(self.clone())
+    }
+
     pub(crate) fn sign(self, keys: &Keys) -> SignedSum {
         SignedSum {
             summer: keys.id(),
@@ -76,6 +50,34 @@ impl Sum {
 }
 
 impl SignedSum {
+    /// Describes this sum as a contribution of its summer, so that it is fetched, spread and stored like one. The view names the
+    /// slice ([`Commit::summed_slice`]), and the tokens are the number of members.
+    pub(crate) fn to_contribution(&self) -> Contribution {
+        let (sum, none) = (&self.sum, Hash::default());
+        let commit = Commit {
+            slot: Slot {
+                view: sum.slice.saturating_add(1),
+                ..sum.slot
+            },
+            parent: none,
+            model_root: sum.model_root,
+            blob: sum.blob(&self.summer),
+            shards: sum.shards.clone(),
+            len: sum.len,
+            tokens: sum.members.iter().count() as u64,
+            loss_micros: 0,
+            trace_root: none,
+            accumulator_before: none,
+            accumulator_after: none,
+            statement_signature: None,
+        };
+        Contribution {
+            member: self.summer,
+            commit,
+            signature: self.signature,
+        }
+    }
+
     pub fn slice(&self) -> usize {
         self.sum.slice as usize
     }
@@ -86,6 +88,13 @@ impl SignedSum {
             body: self.sum.body(),
             signature: self.signature,
         }
+    }
+}
+
+impl Commit {
+    /// The slice, if this commit of [`Record::update`] stands for a sum.
+    pub fn summed_slice(&self) -> Option<usize> {
+        (self.slot.view as usize).checked_sub(1)
     }
 }
 
@@ -120,9 +129,9 @@ pub(crate) fn are_enough(sums: usize, slices: usize) -> bool {
 pub(crate) struct Tokens(Vec<u64>);
 
 impl Tokens {
-    pub fn of<'a>(chain: &ChainState, commit_of: impl Fn(&PeerId) -> Option<&'a Contribution>) -> Self {
-        let tokens = |id: PeerId| commit_of(&id).filter(|_| !chain.is_on_probation(&id));
-        let tokens = chain.active().map(tokens);
+    pub fn of<'a>(members: &Members, commit_of: impl Fn(&PeerId) -> Option<&'a Contribution>) -> Self {
+        let tokens = |id: PeerId| commit_of(&id).filter(|_| !members.is_on_probation(&id));
+        let tokens = members.active().map(tokens);
         Self(tokens.map(|one| one.map_or(0, |one| one.commit.tokens)).collect())
     }
 
@@ -145,100 +154,62 @@ impl Tokens {
     }
 }
 
-impl ChainState {
-    /// The slices of the next round, if it sums by slice.
-    pub fn slicing(&self, config: &RunConfig) -> Option<Slicing> {
-        let slicing = self.charter().slicing(config, self.agreed.round.next());
-        slicing.filter(|_| !self.is_idle(config))
-    }
+/// The members that a sum of the next round lists, sorted.
+pub(crate) fn listed<'a>(members: &'a Members, sum: &'a Sum) -> impl Iterator<Item = PeerId> {
+    let members = members.active().enumerate();
+    members.filter(|(at, _)| sum.members.contains(*at)).map(|(_, id)| id)
+}
 
-    /// The summers of the next round.
-    pub(crate) fn summers(&self, config: &RunConfig) -> Seats {
-        let draw = |slicing: Slicing| Seats::draw(&self.agreed.seed, &self.eligible_summers(), slicing.count);
-        self.slicing(config).map(draw).unwrap_or_default()
+/// Checks a sum for the next round, without its signature. Returns its summer's rank.
+pub(crate) fn check_sum(run: RunView<'_>, seats: &Seats, signed: &SignedSum) -> Result<usize, &'static str> {
+    let (sum, most) = (&signed.sum, run.slicing().ok_or("the round has no sums")?);
+    if sum.slot != run.agreed.next_slot() {
+        return Err("for another round or branch");
     }
-
-    /// The members that a sum of the next round lists, sorted.
-    pub(crate) fn listed<'a>(&'a self, sum: &'a Sum) -> impl Iterator<Item = PeerId> {
-        let members = self.active().enumerate();
-        members.filter(|(at, _)| sum.members.contains(*at)).map(|(_, id)| id)
+    if !sum.members.is_valid_for(run.members.active().count()) || sum.members.iter().next().is_none() {
+        return Err("it lists nobody, or strangers");
     }
-
-    /// Checks a sum for the next round, without its signature. Returns its summer's rank.
-    pub(crate) fn check_sum(
-        &self,
-        config: &RunConfig,
-        seats: &Seats,
-        signed: &SignedSum,
-    ) -> Result<usize, &'static str> {
-        let (sum, most) = (&signed.sum, self.slicing(config).ok_or("the round has no sums")?);
-        if sum.slot != self.next_slot() {
-            return Err("for another round or branch");
-        }
-        if !sum.members.is_valid_for(self.active().count()) || sum.members.iter().next().is_none() {
-            return Err("it lists nobody, or strangers");
-        }
-        if sum.len > most.sum_bytes || !(1..=limits::max_shards(most.sum_bytes)).contains(&sum.shards.len()) {
-            return Err("empty, or longer than the run allows");
-        }
-        let rank = seats.rank(signed.slice(), &signed.summer);
-        rank.ok_or("not by a summer of its slice")
+    if sum.len > most.sum_bytes || !(1..=limits::max_shards(most.sum_bytes)).contains(&sum.shards.len()) {
+        return Err("empty, or longer than the run allows");
     }
+    let rank = seats.rank(signed.slice(), &signed.summer);
+    rank.ok_or("not by a summer of its slice")
+}
 
-    /// Checks a record's sums, and that they list exactly its contributions.
-    pub(in crate::chain) fn check_sums(
-        &self,
-        config: &RunConfig,
-        record: &Record,
-        sums: &[SignedSum],
-        scheme: Scheme,
-    ) -> Result<(), RuleViolation> {
-        let slicing = self.slicing(config).filter(|_| record.recovered.is_none());
-        let Some(slicing) = slicing.filter(|_| !record.contributions.is_empty()) else {
-            return require(sums.is_empty(), "it has sums, but may have none");
+/// Checks a record's sums, and that they list exactly its contributions.
+pub(in crate::chain) fn check_sums(
+    run: RunView<'_>,
+    seats: &Seats,
+    record: &Record,
+    sums: &[SignedSum],
+    scheme: Scheme,
+) -> Result<(), RuleViolation> {
+    let slicing = run.slicing().filter(|_| record.recovered.is_none());
+    let Some(slicing) = slicing.filter(|_| !record.contributions.is_empty()) else {
+        return require(sums.is_empty(), "it has sums, but may have none");
+    };
+    let is_sorted = sums.windows(2).all(|pair| pair[0].slice() < pair[1].slice());
+    require(is_sorted, "its sums are not sorted, or repeated")?;
+    require(are_enough(sums.len(), slicing.count), "it has sums for too few slices")?;
+    let tokens = Tokens::of(run.members, |id| record.commit_of(id));
+    let is_wide = tokens.is_wide_among(sums.iter().map(|one| &one.sum));
+    for signed in sums {
+        let checked = match check_sum(run, seats, signed) {
+            Ok(_) if signed.sum.model_root != record.model_root => Err("for another model"),
+            Ok(_) if !is_wide(&signed.sum) => Err("it lists at most half of the counted tokens"),
+            Ok(_) if signed.to_message().verify(scheme).is_err() => Err("invalid signature"),
+            checked => checked,
         };
-        let is_sorted = sums.windows(2).all(|pair| pair[0].slice() < pair[1].slice());
-        require(is_sorted, "its sums are not sorted, or repeated")?;
-        require(are_enough(sums.len(), slicing.count), "it has sums for too few slices")?;
-        let seats = self.summers(config);
-        let tokens = Tokens::of(self, |id| record.commit_of(id));
-        let is_wide = tokens.is_wide_among(sums.iter().map(|one| &one.sum));
-        for signed in sums {
-            let checked = match self.check_sum(config, &seats, signed) {
-                Ok(_) if signed.sum.model_root != record.model_root => Err("for another model"),
-                Ok(_) if !is_wide(&signed.sum) => Err("it lists at most half of the counted tokens"),
-                Ok(_) if signed.to_message().verify(scheme).is_err() => Err("invalid signature"),
-                checked => checked,
-            };
-            checked.map_err(|why| RuleViolation::Refused {
-                what: "sum",
-                member: signed.summer,
-                why,
-            })?;
-        }
-        let is_listed = |at: usize| sums.iter().any(|one| one.sum.members.contains(at));
-        let listed = self.active().enumerate().filter(|(at, _)| is_listed(*at));
-        let is_exact = listed
-            .map(|(_, id)| id)
-            .eq(record.contributions.iter().map(|one| one.member));
-        require(is_exact, "it counts other members than its sums list")
+        checked.map_err(|why| RuleViolation::Refused {
+            what: "sum",
+            member: signed.summer,
+            why,
+        })?;
     }
-
-    /// Reads the list of commits behind a sum of the next round. Returns `None` if no honest summer has written it.
-    pub(crate) fn read_inputs(
-        &self,
-        config: &RunConfig,
-        sum: &Sum,
-        bytes: &[u8],
-        scheme: Scheme,
-    ) -> Option<Vec<Contribution>> {
-        let (inputs, assignment) = (
-            Vec::<Contribution>::from_canonical(bytes).ok()?,
-            self.assignment(config),
-        );
-        let is_valid = |one: &Contribution| {
-            one.commit.model_root == sum.model_root && self.check_commit(config, &assignment, one, scheme).is_ok()
-        };
-        (self.listed(sum).eq(inputs.iter().map(|one| one.member)) && inputs.iter().all(is_valid)).then_some(inputs)
-    }
+    let is_listed = |at: usize| sums.iter().any(|one| one.sum.members.contains(at));
+    let listed = run.members.active().enumerate().filter(|(at, _)| is_listed(*at));
+    let is_exact = listed
+        .map(|(_, id)| id)
+        .eq(record.contributions.iter().map(|one| one.member));
+    require(is_exact, "it counts other members than its sums list")
 }

@@ -15,7 +15,7 @@ fn a_cheat_is_banned_once_more_than_a_third_of_the_weight_reports_a_mismatch() {
     // Neither the accused nor the accuser may vote.
     for by in [run.index(cheat), run.index(open.accuser)] {
         let verdict = run.verdict(Finding::Match, open.round, cheat, None, by);
-        assert!(run.chain.check_verdict(&run.config, &verdict, SCHEME).is_err());
+        assert!(run.chain.rules(&run.config, SCHEME).check_verdict(&verdict).is_err());
     }
     // Now half of the weight reports a mismatch. The record that bans the cheat also contains its contribution.
     let by = run.missing_voters(&open)[0];
@@ -45,20 +45,20 @@ fn one_voter_alone_convicts_nobody() {
     let mut open = run.open_dispute(Finding::Mismatch);
     // All other voters are gone, so the accuser has half of the weight.
     let two = [open.member, open.accuser];
-    run.chain.agreed.weights.retain(|(id, _)| two.contains(id));
-    open = run.chain.agreed.disputes[0].clone();
+    run.chain.votes.weights_mut().retain(|(id, _)| two.contains(id));
+    open = run.chain.audits.disputes()[0].clone();
     for _ in 0..run.config.verification.verdict_rounds {
-        let before = run.chain.agreed.weights.clone();
+        let before = run.chain.votes.weights().to_vec();
         let record = run.record();
         run.advance(&record);
-        run.chain.agreed.weights = before;
+        *run.chain.votes.weights_mut() = before;
     }
     let account = run.chain.ledger.get(&open.member).unwrap();
     assert!(
         account.slashed == 0 && account.unpaid > 0,
         "the round is not paid, but no other points are lost"
     );
-    assert!(run.chain.agreed.disputes.is_empty());
+    assert!(run.chain.audits.disputes().is_empty());
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn a_refuted_accusation_gives_the_accuser_a_strike() {
     run.vote_in_dispute(&open, Finding::Match);
     assert!(run.chain.ledger.get(&open.member).unwrap().provisional_points() > 0);
     assert_eq!(run.chain.ledger.get(&open.accuser).unwrap().strikes, 1);
-    assert!(run.chain.agreed.disputes.is_empty());
+    assert!(run.chain.audits.disputes().is_empty());
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn a_verdict_needs_a_selected_auditor_and_counts_once() {
     assert!(refused(&run, stolen).contains("does not show that it was selected"));
     let unselected = |id: &PeerId| *id != run.keys[by].id() && !all.iter().any(|(at, one, _)| (*at, *one) == (by, *id));
     if let Some(id) = run.keys.iter().map(Keys::id).find(unselected) {
-        let auditable = run.chain.agreed.auditable_rounds.last().unwrap();
+        let auditable = run.chain.audits.rounds().last().unwrap();
         let vrf = VrfKeys::derive(&run.keys[by]);
         let above_the_limit = vrf.prove_selection(&auditable.seed, round, &id, |_| true);
         let unselected = run.verdict(Finding::Mismatch, round, id, above_the_limit, by);
@@ -112,7 +112,7 @@ fn a_verdict_needs_a_selected_auditor_and_counts_once() {
     // Refused: work that was not counted, a future round, and an invalid signature.
     let vrf = VrfKeys::derive(&run.keys[by]);
     let nobody = PeerId([9; 32]);
-    let auditable = run.chain.agreed.auditable_rounds.last().unwrap().clone();
+    let auditable = run.chain.audits.rounds().last().unwrap().clone();
     let on_nobody = vrf.prove_selection(&auditable.seed, round, &nobody, |_| true);
     let on_nobody = run.verdict(Finding::Mismatch, round, nobody, on_nobody, by);
     assert!(refused(&run, on_nobody).contains("not counted"));
@@ -171,7 +171,7 @@ fn a_member_that_never_opens_its_accumulators_is_excused_twice_and_banned_the_th
             ..run.record()
         };
         run.advance(&record);
-        let open = run.chain.agreed.disputes[0].clone();
+        let open = run.chain.audits.disputes()[0].clone();
         let before = run.chain.ledger.get(&withholder).unwrap().unpaid;
         let notices = run.vote_in_dispute(&open, Finding::NotOpened);
         strikes += 1;
@@ -237,7 +237,7 @@ fn each_report_of_an_unopened_accumulator_starts_a_dispute() {
         rounds < run.config.verification.verdict_rounds,
         "no dispute has expired"
     );
-    assert_eq!(run.chain.agreed.disputes.len(), reported.len());
+    assert_eq!(run.chain.audits.disputes().len(), reported.len());
 }
 
 #[test]
@@ -252,7 +252,7 @@ fn a_dispute_with_too_few_votes_costs_only_the_round() {
         let record = run.record();
         run.advance(&record);
     }
-    assert!(run.chain.agreed.disputes.is_empty());
+    assert!(run.chain.audits.disputes().is_empty());
     for keys in &run.keys {
         let account = run.chain.ledger.get(&keys.id()).unwrap();
         assert_eq!((account.strikes, account.slashed), (0, 0));
@@ -267,9 +267,9 @@ fn verdicts_of_a_banned_auditor_are_dropped() {
     run.advance(&record);
     let (by, member, selection) = run.selected_auditor();
     let verdict = run.verdict(Finding::Match, run.chain.agreed.round, member, Some(selection), by);
-    assert!(run.chain.awaits_verdict(&verdict));
-    run.chain.ban(&run.keys[by].id());
+    assert!(run.chain.audits.awaits(run.chain.view(&run.config), &verdict));
+    run.chain.members.ban(&run.keys[by].id());
     // A proposer that kept such a verdict would propose only invalid records.
-    assert!(!run.chain.awaits_verdict(&verdict));
-    assert!(run.chain.check_verdict(&run.config, &verdict, SCHEME).is_err());
+    assert!(!run.chain.audits.awaits(run.chain.view(&run.config), &verdict));
+    assert!(run.chain.rules(&run.config, SCHEME).check_verdict(&verdict).is_err());
 }

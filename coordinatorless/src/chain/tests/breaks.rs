@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::chain::statements::signing_address;
+use crate::chain::vesting;
 
 impl Run {
     /// Applies a record that counts one batch of each active member.
@@ -28,9 +29,10 @@ impl Run {
             vrf_key: VrfKeys::derive(&self.keys[0]).public(),
             signer: signing_address(&self.keys[0]),
             payout_address: address.to_owned(),
+            guest: None,
         };
         Change::Join(
-            join.clone(),
+            Box::new(join.clone()),
             self.keys[0].id(),
             self.keys[0].sign(&Body::Join(join)).signature,
         )
@@ -53,7 +55,7 @@ impl Run {
         let round = self.chain.agreed.round;
         self.round_of_others(Vec::from_iter(signs_off.then(|| self.goodbye())), vec![]);
         self.round_of_others(vec![], vec![self.verdict(accused, round, id, Some(selection), by)]);
-        let disputes = self.chain.agreed.disputes.iter();
+        let disputes = self.chain.audits.disputes().iter();
         let voters = disputes.flat_map(|open| self.missing_voters(open));
         self.round_of_others(
             vec![],
@@ -99,16 +101,22 @@ fn a_mismatch_convicts_a_member_that_has_signed_off() {
 fn a_member_that_flees_every_audit_runs_out_of_excuses_and_of_trust() {
     for matches in [0, 23] {
         let mut run = Run::new();
-        run.chain.ledger.open(run.keys[0].id()).proofs = matches;
+        run.chain.ledger.account_mut(run.keys[0].id()).proofs = matches;
         let is_punished = |_: &u64| {
-            assert_eq!(run.chain.needed_proofs(&run.config, run.first_account()), 0);
+            assert_eq!(
+                vesting::needed_proofs(run.chain.view(&run.config), run.first_account()),
+                0
+            );
             run.flee(Finding::NotOpened, Finding::NotOpened);
             run.next_round(vec![run.hello("")], vec![]);
             run.first_account().unpaid > 0
         };
         let excused = (0..40).find(is_punished).unwrap();
         assert_eq!(excused, 4 + u64::from(matches / 8));
-        assert_eq!(run.chain.needed_proofs(&run.config, run.first_account()), 3);
+        assert_eq!(
+            vesting::needed_proofs(run.chain.view(&run.config), run.first_account()),
+            3
+        );
     }
 }
 
@@ -134,7 +142,7 @@ fn a_member_changes_its_address_and_nobody_can_change_it_back() {
     run.next_round(vec![run.hello("second")], vec![]);
     assert_eq!(run.first_account().address, "second");
     for refused in [first, run.hello("second")] {
-        assert!(run.chain.check_change(&run.config, &refused, SCHEME).is_err());
+        assert!(run.chain.rules(&run.config, SCHEME).check_change(&refused).is_err());
     }
 }
 
@@ -144,7 +152,7 @@ fn nobody_can_undo_a_sign_off_with_an_earlier_request() {
     let hello = run.hello("first");
     run.next_round(vec![hello.clone()], vec![]);
     run.next_round(vec![run.goodbye()], vec![]);
-    let is_valid = |change| run.chain.check_change(&run.config, &change, SCHEME).is_ok();
+    let is_valid = |change| run.chain.rules(&run.config, SCHEME).check_change(&change).is_ok();
     assert_eq!([hello, run.hello("first")].map(is_valid), [false, true]);
 }
 
@@ -153,7 +161,7 @@ fn frozen_weights_outlast_a_restart_and_thaw_when_the_work_is_back() {
     let mut run = Run::new();
     let alone = |run: &mut Run, changes| {
         run.advance(&run.record_of(vec![run.sign(3, run.commit(3, 1))], changes, vec![]));
-        run.chain.agreed.weights.clone()
+        run.chain.votes.weights().to_vec()
     };
     let frozen = (0..40).map(|_| alone(&mut run, vec![])).reduce(|_, last| last).unwrap();
     let goodbye = run.goodbye();
@@ -161,7 +169,7 @@ fn frozen_weights_outlast_a_restart_and_thaw_when_the_work_is_back() {
     let hello = run.hello("");
     assert_eq!(alone(&mut run, vec![hello]), frozen);
     (0..20).for_each(|_| run.next_round(vec![], vec![]));
-    assert!(frozen.len() == 4 && run.chain.agreed.weights.iter().all(|(_, weight)| *weight == 16 * 16));
+    assert!(frozen.len() == 4 && run.chain.votes.weights().iter().all(|(_, weight)| *weight == 16 * 16));
 }
 
 #[test]

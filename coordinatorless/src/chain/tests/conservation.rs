@@ -54,13 +54,13 @@ proptest! {
             for (member, step) in steps {
                 let id = PeerId([member; 32]);
                 match step {
-                    Step::Work { tokens, lives } => ledger.grant_by(pay(&rewards), id, Round(now), tokens, lives),
-                    Step::Audit { tokens } => ledger.bounty_by(pay(&rewards), id, Round(now), tokens),
-                    Step::Proven => ledger.prove(id),
+                    Step::Work { tokens, lives } => ledger.grant(pay(&rewards), id, Round(now), tokens, lives),
+                    Step::Audit { tokens } => ledger.grant_bounty(pay(&rewards), id, Round(now), tokens),
+                    Step::Proven => ledger.count_match(id, false),
                     Step::Convicted => _ = ledger.slash(id),
                     Step::NotAuditable { age } => _ = ledger.void(id, past(age)),
                     Step::AccumulatorsWithheld { age, tokens, times } => {
-                        _ = ledger.fail_by(pay(&rewards), id, past(age), tokens, times);
+                        _ = ledger.take_penalty(pay(&rewards), id, past(age), tokens, times);
                     }
                     Step::Gone => ledger.forget_unused(&id),
                 }
@@ -72,7 +72,7 @@ proptest! {
             let held = |account: &crate::chain::ledger::Account| {
                 account.provisional_points() + account.vested + account.slashed + account.unpaid
             };
-            prop_assert_eq!(ledger.accounts.iter().map(held).sum::<u128>(), ledger.issued);
+            prop_assert_eq!(ledger.accounts().map(held).sum::<u128>(), ledger.issued());
             for (member, before) in (0..MEMBERS).zip(&mut vested) {
                 let account = ledger.get(&PeerId([member; 32]));
                 let now = account.map_or(0, |account| account.vested);

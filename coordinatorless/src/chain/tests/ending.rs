@@ -19,8 +19,11 @@ impl Run {
 
     pub(super) fn idle_record(&self, present: &[usize], verdicts: Vec<SignedVerdict>) -> Record {
         let commit = |at: &usize| Commit {
-            statement_signature: self.chain.sign_statement(&self.config, &self.keys[*at]),
-            ..self.chain.empty_commit(self.model_root)
+            statement_signature: self
+                .chain
+                .statements
+                .sign(self.chain.view(&self.config), &self.keys[*at]),
+            ..self.chain.agreed.empty_commit(self.model_root)
         };
         let commits = present.iter().map(|at| self.sign(*at, commit(at))).collect();
         self.record_of(commits, Vec::new(), verdicts)
@@ -34,7 +37,7 @@ impl Run {
     fn end(&mut self, present: &[usize]) -> u64 {
         let mut stated = None;
         while !self.chain.has_ended(&self.config) {
-            stated = self.statements().open.as_ref().map(|open| open.statement.root);
+            stated = self.statements().open().map(|open| open.statement.root);
             self.idle_round(present, Vec::new());
         }
         let points = final_points(&self.chain.ledger);
@@ -69,7 +72,7 @@ fn no_points_vest_while_a_dispute_over_the_last_round_is_open() {
         (0..3).for_each(|_| run.idle_round(ALL, Vec::new()));
         assert_eq!(final_points(&run.chain.ledger), []);
         if is_decided {
-            let voter = run.missing_voters(&run.chain.agreed.disputes[0])[0];
+            let voter = run.missing_voters(&run.chain.audits.disputes()[0])[0];
             run.idle_round(ALL, vec![run.verdict(Finding::Mismatch, Round(2), cheat, None, voter)]);
         }
         let present = ALL

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::chain::amendments::{Amendment, Ballot, Enactment};
-use crate::chain::guests::{INVITERS, payout_address, with_pass};
+use crate::chain::guests::INVITERS;
 use crate::chain::statements::signing_address;
 use crate::config::steering::keys;
 use crate::pass::{Guest, Invitation, Refusal, Terms};
@@ -33,10 +33,11 @@ impl Run {
             vrf_key: VrfKeys::derive(keys).public(),
             signer: signing_address(keys),
             payout_address: "pay me".to_owned(),
+            guest: guest.map(Box::new),
         };
-        let join = guest.into_iter().fold(join, with_pass);
+
         let signed = keys.sign(&Body::Join(join.clone()));
-        Change::Join(join, signed.signer, signed.signature)
+        Change::Join(Box::new(join), signed.signer, signed.signature)
     }
 
     pub fn guest(&self, seed: u8, invitation: &Invitation) -> Change {
@@ -44,7 +45,7 @@ impl Run {
     }
 
     fn changing(&self, mut changes: Vec<Change>) -> Record {
-        changes.sort_by_key(subject);
+        changes.sort_by_key(Change::subject);
         let all = (0..4).map(|member| self.sign(member, self.commit(member, 1))).collect();
         self.record_of(all, changes, Vec::new())
     }
@@ -60,12 +61,12 @@ impl Run {
     }
 
     fn enact(&mut self, key: &str, ids: &[PeerId]) {
-        let mut amendment = Amendment::new(&self.chain, &self.config, self.keys[0].id(), String::new());
+        let mut amendment = Amendment::new(self.chain.view(&self.config), self.keys[0].id(), String::new());
         amendment.set = vec![(key.to_owned(), toml::Value::try_from(ids).unwrap().to_string())];
         let ballot = Ballot::new(amendment.id(), true);
         let signed = self.keys.iter().map(|keys| ballot.sign(amendment.run, keys));
         let ballots = signed.map(|one| (one.signer, one.signature)).collect();
-        self.change(vec![Enactment { amendment, ballots }.to_change()]);
+        self.change(vec![Change::Enactment(Box::new(Enactment { amendment, ballots }))]);
     }
 }
 
@@ -82,7 +83,7 @@ fn a_pass_admits_as_many_guests_as_it_has_seats() {
     let mut both = vec![run.guest(11, &pass), run.guest(12, &pass)];
     let error = run.apply(&run.changing(both.clone())).unwrap_err();
     assert!(error.to_string().contains("more guests than a pass has seats"));
-    run.chain.keep_seated(&run.config, &mut both);
+    run.chain.guests.keep_seated(run.chain.view(&run.config), &mut both);
     run.change(both);
     assert!(run.chain.is_active(&peer(11).id()));
     run.refuses(run.guest(12, &pass), Refusal::UsedUp.reason());
@@ -123,8 +124,9 @@ fn copied_and_forged_passes_admit_nobody() {
     let Change::Join(join, ..) = &honest else {
         unreachable!()
     };
-    assert_eq!(payout_address(join), "pay me");
-    assert!(!join.payout_address.contains(&hex::encode([50; 32])));
+    assert_eq!(join.payout_address, "pay me");
+    let sent = crate::wire::Canonical::to_canonical(join);
+    assert!(!sent.windows(32).any(|bytes| bytes == [50; 32]));
     assert!(join.to_canonical().len() < 1024, "gossip must be able to carry it");
     run.apply(&run.changing(vec![honest])).unwrap();
 }
@@ -140,7 +142,10 @@ fn a_guest_returns_without_a_seat_even_if_the_chain_has_forgotten_its_account() 
     let signature = guest.sign(&Body::Leave(leave.clone())).signature;
     run.change(vec![Change::Leave(leave, guest.id(), signature)]);
     assert!(run.chain.member(&guest.id()).is_none() && run.chain.ledger.get(&guest.id()).is_none());
-    assert!(!run.chain.needs_pass(&run.config, &guest.id()));
+    assert_eq!(
+        run.chain.guest_list(&run.config).unwrap().check_peer(&guest.id()),
+        Ok(())
+    );
     run.refuses(run.guest(10, &run.invite(1, 100, 51)), "needs none");
     run.change(vec![run.join_with(&guest, None)]);
     assert!(run.chain.is_active(&guest.id()));

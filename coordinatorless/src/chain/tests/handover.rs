@@ -14,7 +14,7 @@ impl Run {
         run.config.rewards.statement_rounds = 10;
         run.prove_all();
         run.decide_rounds(12, &ALL);
-        let voters = run.chain.agreed.statements.voters.iter_mut().zip(weights);
+        let voters = run.chain.statements.parts_mut().0.iter_mut().zip(weights);
         voters.for_each(|(voter, weight)| voter.weight = weight);
         run
     }
@@ -27,13 +27,16 @@ impl Run {
     }
 
     fn signature(&self, member: usize) -> EvmSignature {
-        *self.chain.sign_statement(&self.config, &self.keys[member]).unwrap()
+        *self
+            .chain
+            .statements
+            .sign(self.chain.view(&self.config), &self.keys[member])
+            .unwrap()
     }
 
     fn carrying(&self, signed: &[(usize, EvmSignature)]) -> Record {
-        let change = |(member, signature): &(usize, EvmSignature)| {
-            signatures::to_change(self.chain.next_slot(), self.keys[*member].id(), signature)
-        };
+        let change =
+            |(member, signature): &(usize, EvmSignature)| Change::Signature(self.keys[*member].id(), *signature);
         self.record_of(Vec::new(), signed.iter().map(change).collect(), Vec::new())
     }
 
@@ -47,11 +50,13 @@ impl Run {
 
     fn needs(&self, members: &[usize]) -> bool {
         let leaving: Vec<PeerId> = members.iter().map(|member| self.keys[*member].id()).collect();
-        self.chain.needs_leavers(&self.config, &leaving, |_| true)
+        self.chain
+            .statements
+            .needs_leavers(self.chain.deciders(&self.config), &leaving, |_| true)
     }
 
     fn open_statement(&self) -> OpenStatement {
-        self.statements().open.clone().unwrap()
+        self.statements().open().cloned().unwrap()
     }
 
     fn indices(&self, signers: &[Signer]) -> Vec<usize> {
@@ -67,33 +72,48 @@ fn a_heavy_signer_hands_over_in_two_records_and_ordinary_statements_follow() {
         run.ask(&[0]);
         let (open, points) = (run.open_statement().statement, final_points(&run.chain.ledger));
         assert_eq!((open.round, open.root), (Round(13), points_tree(&points).root()));
-        assert!(open.points > 0 && run.chain.is_statement_urgent(&run.config, |_| true));
+        assert!(
+            open.points > 0
+                && run
+                    .chain
+                    .statements
+                    .is_urgent(run.chain.deciders(&run.config), |_| true)
+        );
 
         let record = run.sign_at_once(&ALL);
         let digest = open.digest(&run.chain.agreed.run);
-        let signers = signatures::counted(&record).map(|(_, one)| one.signer(&digest).unwrap());
+        let signers = record.signatures().map(|(_, one)| one.signer(&digest).unwrap());
         assert!(signers.eq(run.keys.iter().map(signing_address)));
-        assert_eq!(run.indices(&run.statements().voters), [1, 2, 3]);
-        assert_eq!((run.statements().accepted, run.chain.active().count()), (Round(14), 3));
+        assert_eq!(run.indices(&run.statements().voters()), [1, 2, 3]);
+        assert_eq!(
+            (run.statements().accepted(), run.chain.active().count()),
+            (Round(14), 3)
+        );
 
         run.config.membership.finality_rounds = 2;
         run.decide_rounds(13, &[1, 2, 3]);
-        assert_eq!(run.statements().accepted, Round(27));
+        assert_eq!(run.statements().accepted(), Round(27));
     }
 }
 
 #[test]
 fn small_signers_are_not_needed_and_the_others_replace_them_in_time() {
     let mut run = Run::with_signers([10, 10, 40, 40]);
-    run.chain.agreed.statements.open.as_mut().unwrap().next_voters = run.statements().voters.clone();
+    run.chain.statements.parts_mut().1.as_mut().unwrap().next_voters = run.statements().voters().to_vec();
     let ordinary = run.open_statement();
     assert!(!run.needs(&[0]));
     run.ask(&[0]);
     assert_eq!(run.open_statement(), ordinary);
     run.ask(&[1]);
-    assert!(run.statements().is_handing_over() && !run.chain.is_statement_urgent(&run.config, |_| true));
+    assert!(
+        run.statements().is_handing_over()
+            && !run
+                .chain
+                .statements
+                .is_urgent(run.chain.deciders(&run.config), |_| true)
+    );
     run.decide_rounds(1, &[2, 3]);
-    assert_eq!(run.indices(&run.statements().voters), [2, 3]);
+    assert_eq!(run.indices(&run.statements().voters()), [2, 3]);
 }
 
 #[test]
@@ -104,7 +124,7 @@ fn a_hand_over_waits_behind_a_statement_that_may_have_signatures() {
     run.ask(&[0]);
     assert_eq!(run.open_statement(), ordinary);
     run.sign_at_once(&ALL);
-    assert!(run.statements().accepted == Round(14) && run.statements().is_handing_over());
+    assert!(run.statements().accepted() == Round(14) && run.statements().is_handing_over());
 
     // A second leaver changes nothing in the open hand-over either, and gets its own.
     let first = run.open_statement();
@@ -112,9 +132,9 @@ fn a_hand_over_waits_behind_a_statement_that_may_have_signatures() {
     run.ask(&[1]);
     assert_eq!(run.open_statement(), first);
     run.sign_at_once(&ALL);
-    assert_eq!(run.indices(&run.statements().voters), [1, 2, 3]);
+    assert_eq!(run.indices(&run.statements().voters()), [1, 2, 3]);
     run.sign_at_once(&[1, 2, 3]);
-    assert_eq!(run.indices(&run.statements().voters), [2, 3]);
+    assert_eq!(run.indices(&run.statements().voters()), [2, 3]);
 }
 
 #[test]
@@ -122,10 +142,13 @@ fn a_signer_that_stopped_too_early_completes_its_hand_over_when_it_is_back() {
     let mut run = Run::with_signers([40, 20, 20, 20]);
     run.ask(&[0]);
     run.decide_rounds(3, &[1, 2, 3]);
-    assert_eq!(run.statements().accepted, Round(0));
+    assert_eq!(run.statements().accepted(), Round(0));
     run.ask(&[0]);
     run.decide_rounds(1, &ALL);
-    assert_eq!((run.statements().accepted, &run.statements().open), (Round(18), &None));
+    assert_eq!(
+        (run.statements().accepted(), &run.statements().open()),
+        (Round(18), &None)
+    );
 }
 
 #[test]
@@ -164,7 +187,7 @@ fn a_small_member_does_not_inherit_the_signers_weight() {
 #[test]
 fn a_hand_over_names_only_convictions_that_are_final() {
     let mut run = Run::with_signers([40, 20, 20, 20]);
-    run.chain.ledger.open(run.keys[2].id()).convicted = Round(2);
+    run.chain.ledger.account_mut(run.keys[2].id()).convicted = Round(2);
     run.ask(&[0]);
     assert_eq!(run.open_statement().statement.convicts, [0; 32]);
     // The dispute may have ended in round 19, which is final 64 rounds later.
@@ -195,11 +218,16 @@ fn a_record_carries_only_signatures_that_are_valid_and_awaited() {
 #[test]
 fn no_hand_over_replaces_the_last_statement_of_a_run() {
     let mut run = Run::with_signers([40, 20, 20, 20]);
-    let tokens = i64::try_from(run.chain.agreed.tokens).unwrap();
+    let tokens = i64::try_from(run.chain.batches.tokens()).unwrap();
     run.config.training.insert("end_tokens".into(), tokens.into());
     (0..16).for_each(|_| run.ask(&[]));
     let open = run.open_statement();
     run.ask(&[0]);
     assert_eq!(run.open_statement(), open);
-    assert!(run.chain.is_statement_urgent(&run.config, |_| true), "the leaver waits");
+    assert!(
+        run.chain
+            .statements
+            .is_urgent(run.chain.deciders(&run.config), |_| true),
+        "the leaver waits"
+    );
 }

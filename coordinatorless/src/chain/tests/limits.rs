@@ -37,7 +37,7 @@ impl Run {
     fn longest(&self, batches: impl Fn(&PeerId, u64) -> u64) -> Draft {
         let (small, assignment) = (Run::new(), self.chain.assignment(&self.config));
         let commit = Commit {
-            shards: vec![Hash::default(); self.chain.max_shards(&self.config)],
+            shards: vec![Hash::default(); self.chain.view(&self.config).max_shards()],
             statement_signature: Some(Box::new(EvmSignature([0; 65]))),
             ..small.commit(0, 1)
         };
@@ -67,8 +67,7 @@ impl Run {
 
     fn go_on(&mut self, draft: Draft) -> Record {
         let record = self.chain.draft(&self.config, draft);
-        let entries = border::Entries::of(&record).unwrap();
-        self.chain = self.chain.advance(&self.config, &record, entries).0;
+        self.chain = apply::advance(&self.chain, &self.config, &record).0;
         record
     }
 
@@ -127,7 +126,7 @@ fn the_fullest_record_of_any_model_can_be_proposed_and_recovered() {
             len: 1,
             failed_attempts: 0,
         };
-        run.chain.agreed.retry_queue = (0..64_000).map(single).collect();
+        *run.chain.batches.retry_queue_mut() = (0..64_000).map(single).collect();
         let mut draft = run.longest(|_, _| 1);
         draft.verdicts = proofs(100, MAX_STEPS);
         draft.verdicts[99].verdict.finding = Finding::Mismatch;
@@ -182,7 +181,7 @@ fn a_record_of_a_thousand_members_has_room_for_a_fifth_more_audits_than_are_draw
     for (bytes, steps) in [(1_000_000, 128), (BILLION, 64)] {
         let run = crowd(1000, bytes);
         let verdicts = proofs(120, steps);
-        let selected = run.chain.verdicts_within(run.chain.limits(&run.config), &verdicts);
+        let selected = run.chain.audits.fitting(run.chain.view(&run.config), &verdicts);
         let draft = Draft {
             verdicts: selected.into_iter().cloned().collect(),
             ..run.longest(|_, quota| quota)
@@ -199,15 +198,16 @@ fn a_run_is_full_before_its_commits_outgrow_a_record() {
         let newcomer = Keys::new([9; 32], SCHEME);
         while run
             .chain
-            .check_change(&run.config, &run.request(&newcomer), SCHEME)
+            .rules(&run.config, SCHEME)
+            .check_change(&run.request(&newcomer))
             .is_ok()
         {
-            let (members, most) = (run.chain.active().count(), run.chain.limits(&run.config).changes);
+            let (members, most) = (run.chain.active().count(), run.chain.view(&run.config).max_changes());
             run.admit_all((members..members + most).map(id), |_| true);
         }
         assert_eq!(run.chain.active().count(), 162);
         assert_eq!(run.chain.assignment(&run.config).members.len(), 162);
-        assert_eq!(run.chain.limits(&run.config).changes, 2);
+        assert_eq!(run.chain.view(&run.config).max_changes(), 2);
     }
 }
 
@@ -215,7 +215,7 @@ fn a_run_is_full_before_its_commits_outgrow_a_record() {
 fn no_amendment_lengthens_contributions_beyond_what_a_record_can_count() {
     let run = crowd(200, BILLION);
     let check = |bytes: u64| {
-        let mut amendment = amendments::Amendment::new(&run.chain, &run.config, id(0), String::new());
+        let mut amendment = amendments::Amendment::new(run.chain.view(&run.config), id(0), String::new());
         amendment.set = vec![("storage.max_contribution_bytes".to_owned(), bytes.to_string())];
         run.chain.check_amendment(&run.config, &amendment).map(drop)
     };
@@ -230,7 +230,7 @@ fn no_amendment_ends_the_slices_of_a_run_that_is_too_large_without_them() {
         let scale = toml::toml! { scale = { slices_from = 25, slices = 4, sum_bytes = 32 } };
         run.config.training.extend(scale);
         run.chain = ChainState::genesis(&run.config);
-        let mut amendment = amendments::Amendment::new(&run.chain, &run.config, id(0), String::new());
+        let mut amendment = amendments::Amendment::new(run.chain.view(&run.config), id(0), String::new());
         amendment.set = vec![("training.scale.slices_from".to_owned(), from.to_string())];
         run.chain.check_amendment(&run.config, &amendment).map(drop)
     };
@@ -246,7 +246,7 @@ fn a_run_may_double_in_a_round_unless_its_newcomers_do_nothing() {
         let mut run = crowd(20, 1);
         let founders: BTreeSet<PeerId> = run.chain.active().collect();
         let round = |_| {
-            let (members, most) = (run.chain.active().count(), run.chain.limits(&run.config).changes);
+            let (members, most) = (run.chain.active().count(), run.chain.view(&run.config).max_changes());
             let record = run.admit_all((members..members + most).map(id), |id| do_work || founders.contains(id));
             record.changes.len()
         };
@@ -255,5 +255,5 @@ fn a_run_may_double_in_a_round_unless_its_newcomers_do_nothing() {
     assert_eq!(admitted(true), [20, 40, 64, 64, 64]);
     assert_eq!(admitted(false), [20, 40, 40, 8, 8]);
     let run = Run::new();
-    assert_eq!(run.chain.limits(&run.config).changes, limits::MAX_CHANGES);
+    assert_eq!(run.chain.view(&run.config).max_changes(), limits::MAX_CHANGES);
 }

@@ -3,6 +3,7 @@
 use super::*;
 use crate::chain::amendments::Amendment;
 use crate::chain::branches::check_proof;
+use crate::chain::ending;
 use crate::config::steering::keys;
 
 impl Run {
@@ -43,8 +44,8 @@ fn the_first_new_record_keeps_the_points_and_ends_the_old_rules() {
         assert_eq!(stored.stored_roots(), new.chain.stored_roots());
         assert_eq!(stored.released.is_some(), round <= 12);
     }
-    assert_eq!(new.chain.last_released_round(), Round(12));
-    let points = |run: &Run| Vec::from_iter(run.chain.ledger.members().map(|one| (one.id, one.vested, one.tokens)));
+    assert_eq!(new.chain.agreed.last_released, Round(12));
+    let points = |run: &Run| Vec::from_iter(run.chain.ledger.accounts().map(|one| (one.id, one.vested, one.tokens)));
     assert!(points(&old).iter().all(|(_, vested, _)| *vested > 0));
     assert_eq!(points(&new), points(&old));
 
@@ -89,10 +90,10 @@ fn a_branch_that_a_release_has_begun_takes_a_first_record_of_either_kind() {
 #[test]
 fn an_open_run_without_validators_keeps_its_guest_list() {
     let run = Run::released(toml::toml! { steering.open = true });
-    assert!(run.chain.has_absent_deciders() && !run.chain.is_open(&run.config));
+    assert!(run.chain.has_absent_deciders() && !run.chain.view(&run.config).is_open());
     assert!(run.chain.guest_list(&run.config).is_some());
     for value in ["true", "false"] {
-        let mut amendment = Amendment::new(&run.chain, &run.config, run.keys[0].id(), "why not".into());
+        let mut amendment = Amendment::new(run.chain.view(&run.config), run.keys[0].id(), "why not".into());
         amendment.set = vec![(keys::OPEN.to_owned(), value.to_owned())];
         let refusal = run.chain.check_amendment(&run.config, &amendment).unwrap_err();
         assert!(refusal.to_string().contains("needs validators"), "{refusal}");
@@ -113,7 +114,7 @@ fn the_wait_for_absent_signers_begins_again_at_the_migration() {
     let gives_up_in = |run: &mut Run| {
         for _ in 0..100 {
             run.advance(&run.idle_record(HALF, Vec::new()));
-            if run.statements().accepted == run.chain.agreed.round {
+            if run.statements().accepted() == run.chain.agreed.round {
                 return run.chain.agreed.round.0;
             }
         }
@@ -133,7 +134,7 @@ fn the_wait_for_absent_signers_begins_again_at_the_migration() {
         };
         run.advance(&run.as_released(record));
     }
-    let wait = run.chain.waiting_rounds(&run.config);
+    let wait = ending::waiting_rounds(run.chain.view(&run.config));
     assert!(wait > 1);
     assert_eq!(gives_up_in(&mut run), stopped_in + wait);
 }

@@ -1,7 +1,6 @@
 //! The entry test of an open run, record by record.
 
 use super::*;
-use crate::chain::border::applications_entry;
 use crate::chain::lottery::{Proof, ROW_OPERATIONS, WINNERS};
 use crate::chain::open::places::{Application, SignedApplication};
 
@@ -53,6 +52,7 @@ impl Run {
             vrf_key: VrfKeys::derive(&self.keys[at]).public(),
             signer: Address::default(),
             payout_address: String::new(),
+            guest: None,
         }
     }
 
@@ -75,13 +75,13 @@ impl Run {
     }
 
     fn results(&self, results: Vec<SignedApplication>) -> Record {
-        self.full(vec![applications_entry(self.chain.agreed.run, &results)], Vec::new())
+        self.full(vec![Change::Applications(results)], Vec::new())
     }
 
     /// Calls a test, and lets the run go on until it begins.
     fn call_test(&mut self) {
         self.advance(&self.results(Vec::new()));
-        while !self.chain.is_test(&self.config) {
+        while !self.chain.strangers.is_test(self.chain.view(&self.config)) {
             self.step(Vec::new(), Vec::new());
         }
     }
@@ -95,9 +95,13 @@ impl Run {
     fn until_drawn(&mut self, auditor: usize, member: usize) -> (Round, SortitionProof) {
         for _ in 0..200 {
             self.step(Vec::new(), Vec::new());
-            let last = self.chain.agreed.auditable_rounds.last().unwrap();
-            let (drawn, member) = (self.chain.selection(&self.config, last), self.id(member));
-            let hit = |value| drawn.selects(&self.id(auditor), &member, value);
+            let last = self.chain.audits.rounds().last().unwrap();
+            let (verification, member) = (&self.config.verification, self.id(member));
+            let hit = |value| {
+                self.chain
+                    .authority
+                    .selects(verification, last, &self.id(auditor), &member, value)
+            };
             if let Some(proof) =
                 VrfKeys::derive(&self.keys[auditor]).prove_selection(&last.seed, last.round, &member, hit)
             {
@@ -124,11 +128,11 @@ fn tests_happen_on_request_and_in_the_long_run_in_every_eighth_round() {
     let request = |run: &Run, at: usize| run.application(at, 0.0);
     let answered = request(&run, 2);
     run.test(&[1]);
-    let deserves = |one: &SignedApplication| run.chain.deserves_test(&run.config, one);
+    let deserves = |one: &SignedApplication| run.chain.strangers.deserves_test(run.chain.view(&run.config), one);
     assert!(deserves(&request(&run, 2)) && !deserves(&answered));
     assert!(!deserves(&request(&run, 1)) && !deserves(&request(&run, FOUNDER)));
     for _ in 0..22 {
-        assert_eq!(run.chain.next_test(&run.config), None);
+        assert_eq!(run.chain.strangers.next_test(run.chain.view(&run.config)), None);
         run.step(Vec::new(), Vec::new());
     }
     let rounds = [(); 6].map(|()| {
@@ -148,18 +152,23 @@ fn a_lone_founder_bans_a_newcomer_whose_account_is_then_forgotten() {
     (0..70).for_each(|_| run.step(Vec::new(), Vec::new()));
     let founder = run.chain.ledger.get(&run.id(FOUNDER)).unwrap();
     assert!(run.chain.member(&run.id(1)).is_none() && run.chain.ledger.get(&run.id(1)).is_none());
-    assert_eq!(run.chain.ledger.issued, founder.vested + founder.provisional_points());
+    assert_eq!(run.chain.ledger.issued(), founder.vested + founder.provisional_points());
 }
 
 #[test]
 fn a_full_record_keeps_the_applications_with_the_most_work() {
     let run = open_run();
     let mut record = run.results(vec![run.application(1, 2.0), run.application(2, 9.0)]);
-    assert!(record.halve_applications());
-    assert_eq!(record.applications(), [run.application(2, 9.0)]);
-    assert!(record.halve_applications() && !record.halve_applications());
+    assert!(crate::chain::limits::halve_applications(&mut record));
+    assert_eq!(record.applications().unwrap(), [run.application(2, 9.0)]);
+    assert!(
+        crate::chain::limits::halve_applications(&mut record) && !crate::chain::limits::halve_applications(&mut record)
+    );
     let next = run.apply(&record).unwrap().0;
-    assert!(!next.is_test(&run.config), "the test has ended all the same");
+    assert!(
+        !next.strangers.is_test(next.view(&run.config)),
+        "the test has ended all the same"
+    );
 }
 
 /// Returns the id of a key that signs nothing.
@@ -170,7 +179,7 @@ fn mute(number: usize) -> PeerId {
 #[test]
 fn in_a_full_run_twice_the_work_takes_the_place_of_a_stranger_without_a_vote() {
     let mut run = open_run();
-    let (round, places) = (run.chain.agreed.round.next(), run.chain.max_members(&run.config));
+    let (round, places) = (run.chain.agreed.round.next(), run.chain.view(&run.config).max_members());
     let showing = |number: usize, batches: f64| SignedApplication {
         applicant: mute(number),
         ..run.application(1, batches)
@@ -180,16 +189,11 @@ fn in_a_full_run_twice_the_work_takes_the_place_of_a_stranger_without_a_vote() {
         .collect();
     let newcomers = [showing(places, 7.0), showing(places + 1, 6.0)];
     let mut test = |results: &[SignedApplication]| {
-        run.chain.agreed.weights.push((mute(1), 1));
-        run.chain.agreed.weights.sort();
-        (run.chain).update_places(
-            &run.config,
-            round,
-            true,
-            Some(results.to_vec()),
-            |_| false,
-            &mut Vec::new(),
-        );
+        run.chain.votes.weights_mut().push((mute(1), 1));
+        run.chain.votes.weights_mut().sort();
+        let mut step = apply::Transition::new(&run.chain, &run.config, round);
+        step.update_places(true, Some(results), &[]);
+        run.chain = step.finish().0;
         assert_eq!(run.chain.active().count(), places);
         [1, 2, places, places + 1].map(|at| run.chain.is_active(&mute(at)))
     };
@@ -207,5 +211,5 @@ fn a_run_that_has_closed_again_tests_only_the_keys_that_it_knows() {
     let refused = run.apply(&run.results(vec![run.application(2, 4.0)])).unwrap_err();
     assert!(refused.to_string().contains("closed again"), "{refused}");
     run.test(&[1]);
-    assert!(run.quota(1) > 0 && run.chain.is_stranger(&run.id(1)));
+    assert!(run.quota(1) > 0 && run.chain.members.is_stranger(&run.id(1)));
 }

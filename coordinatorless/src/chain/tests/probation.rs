@@ -21,7 +21,7 @@ fn members(run: &Run, groups: &[(u8, u64, u64)]) -> Vec<Member> {
             joined: Round(1),
             work: (1..NOW.0).map(|round| (Round(round), tokens)).collect(),
             confirmed_tokens,
-            ..run.chain.agreed.members[0].clone()
+            ..run.chain.members.all()[0].clone()
         }));
     }
     all
@@ -93,10 +93,10 @@ fn only_an_auditor_with_confirmed_work_ends_the_probation_of_a_member() {
         let mut run = Run::new();
         run.advance(&run.record());
         let (by, member, selection) = run.selected_auditor();
-        run.chain.member_mut(&member).unwrap().confirmed_tokens = 0;
-        run.chain.member_mut(&run.keys[by].id()).unwrap().confirmed_tokens = auditor_tokens;
+        run.chain.members.member_mut(&member).confirmed_tokens = 0;
+        run.chain.members.member_mut(&run.keys[by].id()).confirmed_tokens = auditor_tokens;
         let verdict = run.matching_verdict(Round(1), member, selection, by);
-        while run.chain.must_be_withheld(&run.config.verification, &verdict.verdict) {
+        while audits::Audits::must_be_withheld(run.chain.view(&run.config), &verdict.verdict) {
             run.advance(&run.record());
         }
         assert!(!run.chain.is_established(&member));

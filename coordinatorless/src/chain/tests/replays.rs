@@ -12,7 +12,7 @@ fn after_deadline() -> (Run, Round, usize, PeerId, SortitionProof) {
     let (round, (by, member, selection)) = (run.chain.agreed.round, run.selected_auditor());
     while run.chain.agreed.round <= audits::trace_request_deadline(&run.config.verification, round) {
         let early = run.matching_verdict(round, member, selection.clone(), by);
-        let refused = run.chain.check_verdict(&run.config, &early, SCHEME).unwrap_err();
+        let refused = run.chain.rules(&run.config, SCHEME).check_verdict(&early).unwrap_err();
         assert!(
             refused.to_string().contains("other auditors may still ask"),
             "{refused}"
@@ -27,11 +27,15 @@ fn after_deadline() -> (Run, Round, usize, PeerId, SortitionProof) {
 fn a_match_needs_a_valid_replay_proof() {
     let (run, round, by, member, selection) = after_deadline();
     let refused = |verdict: SignedVerdict, why: &str| {
-        let found = run.chain.check_verdict(&run.config, &verdict, SCHEME).unwrap_err();
+        let found = run
+            .chain
+            .rules(&run.config, SCHEME)
+            .check_verdict(&verdict)
+            .unwrap_err();
         assert!(found.to_string().contains(why), "{found}");
     };
     let good = run.matching_verdict(round, member, selection.clone(), by);
-    run.chain.check_verdict(&run.config, &good, SCHEME).unwrap();
+    run.chain.rules(&run.config, SCHEME).check_verdict(&good).unwrap();
     let proof = good.verdict.replay_proof.clone().unwrap();
     let with = |proof: Option<ReplayProof>, finding| {
         let verdict = Verdict {
@@ -45,7 +49,7 @@ fn a_match_needs_a_valid_replay_proof() {
     refused(with(Some(proof.clone()), Finding::NotOpened), "must not have");
     // A mismatch verdict with equal traces is valid: the member may have published another result than its steps gave.
     let scaled = with(Some(proof.clone()), Finding::Mismatch);
-    run.chain.check_verdict(&run.config, &scaled, SCHEME).unwrap();
+    run.chain.rules(&run.config, SCHEME).check_verdict(&scaled).unwrap();
     // The auditor committed to a guess before it got the member's trace.
     let guess = Trace::of((0..8).map(|_| (3.0, 2.0)));
     let guessed = run.replay_proof(&good, guess, [7; 32]);
@@ -104,11 +108,10 @@ fn a_proven_audit_earns_the_configured_share_of_the_works_pay() {
     let all: u128 = run
         .chain
         .ledger
-        .accounts
-        .iter()
+        .accounts()
         .map(|one| one.provisional_points() + one.vested)
         .sum();
-    assert_eq!(all, run.chain.ledger.issued);
+    assert_eq!(all, run.chain.ledger.issued());
     // A mismatch is paid once other voters have confirmed it.
     let mut run = Run::new();
     let record = run.record();
@@ -157,7 +160,7 @@ fn a_member_answers_one_commitment_of_each_selected_auditor_until_the_deadline()
         .find(|id| *id != auditor && *id != member)
         .unwrap();
     assert!(answer(&run, other, &request).unwrap_err().contains("selected"));
-    let claim = *run.chain.auditable(round).unwrap().claim(&member).unwrap();
+    let claim = *run.chain.audits.auditable(round).unwrap().claim(&member).unwrap();
     let check = |trace: &Trace, answer: &trace_proof::TraceResponse| {
         let commitment = trace_proof::ReplayCommitment {
             slot,
@@ -208,14 +211,14 @@ fn a_member_that_commits_to_another_trace_is_unpaid_and_its_auditor_is_paid() {
         },
         by,
     );
-    let refused = run.chain.check_verdict(&run.config, &same, SCHEME).unwrap_err();
+    let refused = run.chain.rules(&run.config, SCHEME).check_verdict(&same).unwrap_err();
     assert!(refused.to_string().contains("but both traces match"), "{refused}");
     let record = Record {
         verdicts: vec![other_trace_verdict(&run, round, member, selection, by)],
         ..run.record()
     };
     run.advance(&record);
-    let open = run.chain.agreed.disputes[0].clone();
+    let open = run.chain.audits.disputes()[0].clone();
     assert!(open.accusation().replay && open.finding == Finding::TraceWithheld);
     run.vote_in_dispute(&open, Finding::TraceWithheld);
     let account = |id: PeerId| run.chain.ledger.get(&id).unwrap();
@@ -231,7 +234,7 @@ fn an_auditor_whose_trace_the_voters_refute_has_a_strike() {
         ..run.record()
     };
     run.advance(&record);
-    let open = run.chain.agreed.disputes[0].clone();
+    let open = run.chain.audits.disputes()[0].clone();
     run.vote_in_dispute(&open, Finding::Match);
     let account = |id: PeerId| run.chain.ledger.get(&id).unwrap();
     assert_eq!((account(member).unpaid, account(member).strikes), (0, 0));
@@ -358,14 +361,18 @@ fn a_mismatch_verdict_shows_the_first_step_that_differs() {
         member_trace: Trace::of([(1.0, 1.0)]),
         ..proof.clone()
     };
-    let refused = run.chain.check_verdict(&run.config, &with(forged), SCHEME).unwrap_err();
+    let refused = run
+        .chain
+        .rules(&run.config, SCHEME)
+        .check_verdict(&with(forged))
+        .unwrap_err();
     assert!(refused.to_string().contains("committed to"), "{refused}");
     let record = Record {
         verdicts: vec![with(proof)],
         ..run.record()
     };
     run.advance(&record);
-    let open = run.chain.agreed.disputes[0].clone();
+    let open = run.chain.audits.disputes()[0].clone();
     assert_eq!((open.finding, open.member), (Finding::Mismatch, member));
     run.vote_in_dispute(&open, Finding::Mismatch);
     assert_eq!(run.chain.member(&member).unwrap().status, MemberStatus::Banned);

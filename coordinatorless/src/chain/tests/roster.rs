@@ -1,7 +1,6 @@
 //! The roster of a gathered start.
 
 use super::*;
-use crate::chain::border::{roster_entry, roster_message};
 use crate::chain::roster::{MAX_GATHERED, Roster};
 use crate::wire::Signed;
 
@@ -17,11 +16,11 @@ impl Run {
 
     fn roster_of(&self, members: &[usize]) -> Roster {
         let requests = members.iter().map(|at| self.join_with(&self.keys[*at], None));
-        self.chain.roster(&self.config, &self.keys[0], requests.collect())
+        Roster::new(&self.chain, &self.config, &self.keys[0], requests.collect())
     }
 
     fn under(&self, roster: &Roster) -> Result<ChainState, RuleViolation> {
-        ChainState::gathered(self.chain.agreed.run, &self.config, roster, SCHEME)
+        roster.start(self.chain.agreed.run, &self.config, SCHEME)
     }
 }
 
@@ -29,9 +28,9 @@ impl Run {
 fn work_counts_only_under_the_roster_that_assigned_it() {
     let mut run = Run::founded(|_| ());
     let [small, large] = [&[1][..], &[1, 2, 3]].map(|members| run.roster_of(members));
-    let entry = |run: &Run, roster| vec![roster_entry(run.chain.agreed.run, roster)];
+    let entry = |roster: &Roster| vec![Change::Roster(roster.clone())];
     assert!(
-        run.apply(&run.record_of(Vec::new(), entry(&run, &large), Vec::new()))
+        run.apply(&run.record_of(Vec::new(), entry(&large), Vec::new()))
             .is_err()
     );
     run.chain = run.under(&small).unwrap();
@@ -42,15 +41,15 @@ fn work_counts_only_under_the_roster_that_assigned_it() {
     assert!(run.keys.iter().all(|keys| assignment.quota(&keys.id()) == 15));
     let work: Vec<Contribution> = (0..4).map(|at| run.sign(at, run.commit(at, 15))).collect();
     for (work, changes, words) in [
-        (vec![other], entry(&run, &large), "parent"),
-        (work.clone(), entry(&run, &small), "roster"),
+        (vec![other], entry(&large), "parent"),
+        (work.clone(), entry(&small), "roster"),
         (work.clone(), Vec::new(), "roster"),
     ] {
         let error = run.apply(&run.record_of(work, changes, Vec::new())).unwrap_err();
         assert!(error.to_string().contains(words), "{error}");
     }
     assert_eq!(run.chain.voters().len(), 1, "the founder certifies the roster");
-    run.advance(&run.record_of(work, entry(&run, &large), Vec::new()));
+    run.advance(&run.record_of(work, entry(&large), Vec::new()));
     let voters = run.chain.voters();
     assert!(
         run.keys
@@ -58,7 +57,7 @@ fn work_counts_only_under_the_roster_that_assigned_it() {
             .all(|keys| 4 * voters.weight_of(&keys.id()) == voters.total())
     );
     assert!(
-        run.apply(&run.record_of(Vec::new(), entry(&run, &large), Vec::new()))
+        run.apply(&run.record_of(Vec::new(), entry(&large), Vec::new()))
             .is_err()
     );
 }
@@ -69,7 +68,7 @@ fn a_gathered_member_that_delivers_nothing_gets_no_votes() {
     let roster = run.roster_of(&[1, 2]);
     run.chain = run.under(&roster).unwrap();
     let work = [0, 1].map(|at| run.sign(at, run.commit(at, 1)));
-    let entry = vec![roster_entry(run.chain.agreed.run, &roster)];
+    let entry = vec![Change::Roster(roster)];
     run.advance(&run.record_of(work.into(), entry, Vec::new()));
     let voters = run.chain.voters();
     let halves = [0, 1, 2].map(|at| 2 * voters.weight_of(&run.keys[at].id()) / voters.total());
@@ -80,19 +79,20 @@ fn a_gathered_member_that_delivers_nothing_gets_no_votes() {
 fn a_roster_admits_only_peers_that_may_join() {
     let run = Run::founded(|_| ());
     let valid = run.roster_of(&[1, 2]);
-    let forged = |joins: Vec<Change>| {
+    let forged = |joins| {
         let mut roster = valid.clone();
         roster.joins = joins;
         run.under(&roster).is_err()
     };
-    let Change::Join(join, _, signature) = valid.joins[0].clone() else {
+    let (join, _, signature) = valid.joins[0].clone();
+    let Change::Join(own, founder, by_founder) = run.join_with(&run.keys[0], None) else {
         panic!()
     };
     assert!(!forged(valid.joins.clone()));
     assert!(forged(vec![valid.joins[0].clone(); 2]));
-    assert!(forged(vec![Change::Join(join, run.keys[3].id(), signature)]));
-    assert!(forged(vec![Change::Evict(run.keys[0].id())]));
-    assert!(forged(vec![run.join_with(&run.keys[0], None)]));
+    assert!(forged(vec![(join, run.keys[3].id(), signature)]));
+
+    assert!(forged(vec![(*own, founder, by_founder)]));
     let of_several = Run::new();
     assert!(of_several.under(&of_several.roster_of(&[])).is_err());
     let validator = run.keys[0].id().to_string();
@@ -111,12 +111,15 @@ fn a_roster_has_no_more_guests_than_seats_and_fits_into_a_message() {
     for (seats, admitted) in [(2, 2), (100, MAX_GATHERED)] {
         let pass = run.invite(seats, 100, 50);
         let requests = (100..160).map(|seed| run.guest(seed, &pass)).collect();
-        let roster = run.chain.roster(&run.config, &run.keys[0], requests);
+        let roster = Roster::new(&run.chain, &run.config, &run.keys[0], requests);
         assert_eq!(run.under(&roster).unwrap().active().count(), 1 + admitted);
         let frame = run.keys[0]
-            .sign(&roster_message(run.chain.agreed.run, &roster))
+            .sign(&Body::Roster(crate::types::admission::RosterMessage {
+                run: run.chain.agreed.run,
+                roster,
+            }))
             .to_frame();
-        // Payout addresses may have 58 characters more, which are doubled twice.
-        assert!(Signed::from_frame(&frame, SCHEME).is_ok() && frame.len() + 240 * admitted < crate::wire::MAX_SMALL);
+        // Payout addresses may have 58 characters more.
+        assert!(Signed::from_frame(&frame, SCHEME).is_ok() && frame.len() + 58 * admitted < crate::wire::MAX_SMALL);
     }
 }

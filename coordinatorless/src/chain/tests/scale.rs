@@ -60,8 +60,8 @@ fn members_that_missed_their_first_rounds_soon_get_their_batches() {
 fn members_on_probation_never_get_half_of_what_the_others_deliver() {
     let mut run = run_of(12, "member_batches = 100");
     (0..8).for_each(|_| play(&mut run, 12, 20));
-    run.chain.agreed.has_probation = true;
-    run.chain.agreed.members[4..]
+    run.chain.members.set_probation(true);
+    run.chain.members.all_mut()[4..]
         .iter_mut()
         .for_each(|member| member.confirmed_tokens = 0);
     let quotas = quotas(&run);
@@ -79,18 +79,18 @@ fn the_size_rises_at_once_and_falls_when_half_are_gone() {
     for members in [[4].as_slice(), &[20], &[13; 6], &[5; 6]].concat() {
         play(&mut run, members, 1);
     }
-    let sizes: Vec<u64> = (1..=15).map(|round| run.chain.charter().size(Round(round))).collect();
+    let sizes: Vec<u64> = (1..=15).map(|round| run.chain.charter.size(Round(round))).collect();
     assert_eq!(sizes, [[4; 2].as_slice(), &[24; 10], &[6; 3]].concat());
     let mut fixed = run_of(20, "member_batches = 15");
     play(&mut fixed, 20, 1);
-    assert_eq!(*fixed.chain.charter(), Charter::default());
+    assert_eq!(*fixed.chain.charter, Charter::default());
 }
 
 #[test]
 fn a_charter_forgets_only_sizes_that_are_old_and_many() {
     let size = |round: u64| 4 + round % 5;
     let resize =
-        |charter: Charter, round: u64| charter.resized(Round(round), size(round), Round(round.saturating_sub(300)));
+        |charter: Charter, round: u64| charter.with_size(Round(round), size(round), Round(round.saturating_sub(300)));
     let [early, late] = [1000, 2000].map(|last| (1..=last).fold(Charter::default(), resize));
     assert!((1700..=2000).all(|round| late.size(Round(round)) == size(round)));
     let bytes = |charter: &Charter| crate::wire::Canonical::to_canonical(charter).len();

@@ -16,7 +16,7 @@ fn stage(start: impl ToString, weights: &str) -> (String, String) {
 
 impl Run {
     pub fn data_amendment(&self, set: &[(String, String)]) -> Amendment {
-        let mut amendment = Amendment::new(&self.chain, &self.config, self.keys[0].id(), "more".into());
+        let mut amendment = Amendment::new(self.chain.view(&self.config), self.keys[0].id(), "more".into());
         amendment.set = set.to_vec();
         amendment.set.sort();
         amendment
@@ -29,9 +29,9 @@ impl Run {
         };
         let voters = self.keys.iter().filter(|keys| self.chain.is_established(&keys.id()));
         let ballots = voters.map(ballot).collect();
-        let change = Enactment { amendment, ballots }.to_change();
+        let change = Change::Enactment(Box::new(Enactment { amendment, ballots }));
         let commit = |at| match self.chain.is_idle(&self.config) {
-            true => self.chain.empty_commit(self.model_root),
+            true => self.chain.agreed.empty_commit(self.model_root),
             false => self.commit(at, 1),
         };
         let present = (0..4).filter(|at| self.chain.is_established(&self.keys[*at].id()));
@@ -58,11 +58,11 @@ fn a_stage_begins_after_all_batches_that_its_record_has_assigned() {
         let mut run = Run::new();
         let start = if is_now { "now" } else { "0" };
         run.pass_data(run.data_amendment(&[new_set("code", "a"), stage(start, "code = 1")]));
-        let next = run.chain.agreed.next_batch;
+        let next = run.chain.batches.next_batch();
         assert!(next > 0);
         assert!(run.sets_of(0..next).iter().all(|name| name == MAIN));
         assert_eq!(run.sets_of(next..next + 1), ["code", "code"]);
-        assert_eq!(run.chain.charter().settings(&run.config, Round(1)), run.config);
+        assert_eq!(run.chain.charter.settings(&run.config, Round(1)), run.config);
 
         let planned = next + 1000;
         run.pass_data(run.data_amendment(&[stage(planned, "main = 1")]));
@@ -75,9 +75,9 @@ fn a_stage_begins_after_all_batches_that_its_record_has_assigned() {
 fn no_amendment_changes_a_set_or_a_stage_that_has_begun() {
     let mut run = Run::new();
     run.pass_data(run.data_amendment(&[new_set("code", "a"), stage("now", "main = 1, code = 1")]));
-    let begun = run.chain.agreed.next_batch;
+    let begun = run.chain.batches.next_batch();
     run.pass_data(run.data_amendment(&[stage(1_000_000, "code = 1")]));
-    assert!(run.chain.agreed.next_batch > begun);
+    assert!(run.chain.batches.next_batch() > begun);
     let raw = |key: &str, value: &str| (key.to_owned(), value.to_owned());
     for (change, words) in [
         (new_set("code", "b"), "sets never change"),
@@ -140,7 +140,7 @@ fn a_new_size_keeps_assigned_batches_and_planned_stages_and_skips_no_sequence() 
     run.pass_data(run.data_amendment(&[new_set("code", "a"), stage(5000, "code = 1")]));
     run.pass_data(run.data_amendment(&[batch_of("5")]));
     let (next, mix) = (
-        run.chain.agreed.next_batch,
+        run.chain.batches.next_batch(),
         run.chain.settings(&run.config).to_typed().mix,
     );
     assert_eq!([next - 1, next].map(|batch| mix.batch(batch).count()), [2, 5]);
@@ -148,7 +148,7 @@ fn a_new_size_keeps_assigned_batches_and_planned_stages_and_skips_no_sequence() 
     let main: Vec<u64> = all.filter(|(name, _)| *name == MAIN).map(|(_, at)| at).collect();
     assert!((10_000..10_005).contains(&main.len()) && main.iter().copied().eq(0..main.len() as u64));
     assert_eq!(
-        run.chain.batch_tokens(&run.config),
+        run.chain.view(&run.config).batch_tokens(),
         5 * u64::from(run.config.data.seq_len)
     );
 }
@@ -166,7 +166,7 @@ fn a_portion_passes_once_after_the_assigned_batches_and_leaves_other_amendments_
     let more = run.data_amendment(&[portion("code.2")]);
     run.pass_data(more.clone());
     let mix = run.chain.settings(&run.config).to_typed().mix;
-    let assigned = mix.given_by("code", run.chain.agreed.next_batch);
+    let assigned = mix.given_by("code", run.chain.batches.next_batch());
     assert!(assigned > 1);
     assert_eq!(mix.portions("code").unwrap().last().start, assigned);
     assert!(run.chain.check_amendment(&run.config, &more).is_err());

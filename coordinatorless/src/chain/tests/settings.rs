@@ -14,9 +14,9 @@ fn set(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
 fn opened_with(pairs: &[(&str, &str)]) -> Option<ChainState> {
     let mut run = Run::new();
     run.pass_data(run.data_amendment(&set(&[(MAX_QUOTA, "9")])));
-    let mut passed = run.chain.charter().passed()[0].clone();
+    let mut passed = run.chain.charter.passed()[0].clone();
     passed.set = set(pairs);
-    run.chain.ledger.set_charter(&Charter::default().with(passed));
+    run.chain.charter = Charter::default().with(passed).into();
     ChainState::from_bytes(&run.chain.to_bytes()).ok()
 }
 
@@ -27,7 +27,7 @@ fn each_round_has_its_own_settings_and_they_are_decoded_once() {
         let noise = (f64::from(tenths) / 10.0).to_string();
         run.pass_data(run.data_amendment(&set(&[("training.scale.outer_noise", &noise)])));
     }
-    let of = |round: u32| run.chain.charter().typed_settings(&run.config, Round(round.into()));
+    let of = |round: u32| run.chain.charter.typed_settings(&run.config, Round(round.into()));
     for tenths in 0..=12 {
         assert_eq!(of(tenths + 1).scale.outer_noise, f64::from(tenths) / 10.0);
     }

@@ -29,7 +29,11 @@ impl Run {
     }
 
     fn claim(&self, member: &PeerId, chains: Vec<SpeedChain>) -> SpeedStep {
-        let requested_in = self.chain.speed_test(member).map_or(Round(0), |test| test.requested_in);
+        let requested_in = self
+            .chain
+            .speed_tests
+            .of(member)
+            .map_or(Round(0), |test| test.requested_in);
         let claim = SpeedClaim {
             slot: Slot {
                 round: requested_in.next(),
@@ -54,7 +58,7 @@ impl Run {
     }
 
     fn tested(&self) -> Vec<PeerId> {
-        self.chain.agreed.speed_tests.iter().map(|test| test.member).collect()
+        self.chain.speed_tests.all().iter().map(|test| test.member).collect()
     }
 }
 
@@ -87,14 +91,14 @@ fn the_first_record_tests_all_but_its_proposer_and_results_take_three_more() {
     let step = run.claim(&member, products(400));
     run.apply_with(vec![step.clone()]).unwrap();
     let seed_of_the_claim = run.chain.agreed.seed;
-    assert_eq!(run.chain.speed_test(&member).unwrap().opening, None);
+    assert_eq!(run.chain.speed_tests.of(&member).unwrap().opening, None);
     assert!(run.apply_with(vec![step]).is_err(), "claimed already");
     assert!(
         run.apply_with(vec![SpeedStep::Proven(member)]).is_err(),
         "no opening was requested"
     );
     run.apply_with(Vec::new()).unwrap();
-    let opening = run.chain.speed_test(&member).unwrap().opening.unwrap();
+    let opening = run.chain.speed_tests.of(&member).unwrap().opening.unwrap();
     assert_eq!(opening.seed, run.chain.agreed.seed);
     assert_ne!(opening.seed, seed_of_the_claim, "the claim was fixed before it");
 
@@ -107,7 +111,7 @@ fn the_first_record_tests_all_but_its_proposer_and_results_take_three_more() {
     assert!(noticed, "{notices:?}");
     let found = run.chain.member(&member).unwrap();
     assert_eq!((found.proven_speed, found.speed_test_failed), (expected, false));
-    assert_eq!(run.chain.speed_test(&member), None);
+    assert_eq!(run.chain.speed_tests.of(&member), None);
 }
 
 #[test]
@@ -119,7 +123,7 @@ fn the_challenge_depends_on_the_contributions_and_not_on_the_seed_alone() {
             .collect();
         let record = run.record_of(all, Vec::new(), Vec::new());
         let (next, _) = run.apply(&record).unwrap();
-        (next.agreed.seed, next.agreed.speed_tests)
+        (next.agreed.seed, next.speed_tests.all().to_vec())
     };
     let ((seed, one), (same, other)) = (tests(1), tests(2));
     assert_eq!(seed, same, "the same proposer");
@@ -214,7 +218,8 @@ fn the_liveness_multiplier_stands_still_from_a_failed_speed_test_to_the_next_suc
     // Continues until a record begins a new test of `silent`.
     while run
         .chain
-        .speed_test(&silent)
+        .speed_tests
+        .of(&silent)
         .is_none_or(|test| test.requested_in != run.chain.agreed.round)
     {
         run.apply_with(Vec::new()).unwrap();
@@ -251,10 +256,11 @@ fn a_new_member_is_tested_at_once_and_gets_a_quota_by_its_speed() {
         vrf_key: VrfKeys::derive(&keys).public(),
         signer: Address::default(),
         payout_address: String::new(),
+        guest: None,
     };
     let signature = keys.sign(&Body::Join(join.clone())).signature;
     let record = Record {
-        changes: vec![Change::Join(join, keys.id(), signature)],
+        changes: vec![Change::Join(Box::new(join), keys.id(), signature)],
         ..run.record()
     };
     run.chain = run.chain.apply(&run.config, &record, SCHEME).unwrap().0;
@@ -275,25 +281,24 @@ fn at_most_max_tests_run_at_once_and_all_members_get_their_turn() {
     let template = run.record_of(Vec::new(), Vec::new(), Vec::new());
     for n in 0..40u8 {
         let id = Keys::new([n + 50; 32], SCHEME).id();
-        let mut member = run.chain.agreed.members[0].clone();
+        let mut member = run.chain.members.all()[0].clone();
         (member.id, member.joined) = (id, Round(0));
-        let at = run.chain.agreed.members.partition_point(|other| other.id < id);
-        run.chain.agreed.members.insert(at, member);
+        let at = run.chain.members.all().partition_point(|other| other.id < id);
+        run.chain.members.all_mut().insert(at, member);
     }
     let mut seen = BTreeSet::new();
     for n in 0..30 {
-        let speeds = run.chain.agreed.speed_tests.len();
+        let speeds = run.chain.speed_tests.all().len();
         assert!(speeds <= MAX_TESTS);
         seen.extend(run.tested());
         let mut record = template.clone();
         (record.slot, record.beacon.output) = (run.chain.next_slot(), [n; 32]);
-        let entries = border::Entries::of(&record).unwrap();
-        run.chain = run.chain.advance(&run.config, &record, entries).0;
+        run.chain = apply::advance(&run.chain, &run.config, &record).0;
     }
     assert!(seen.len() > 40, "{}", seen.len());
     run.chain.agreed.branch = 7;
     let survivors: Vec<PeerId> = run.chain.active().collect();
-    assert!(!run.chain.agreed.speed_tests.is_empty());
+    assert!(!run.chain.speed_tests.all().is_empty());
     let next = run.chain.regrouped(&run.config, 8, &survivors);
-    assert_eq!(next.agreed.speed_tests, [], "tests end with their branch");
+    assert_eq!(next.speed_tests.all(), [], "tests end with their branch");
 }

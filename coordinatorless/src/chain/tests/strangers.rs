@@ -21,9 +21,10 @@ impl Run {
             vrf_key: VrfKeys::derive(keys).public(),
             signer: signing_address(keys),
             payout_address: "pays nothing".into(),
+            guest: None,
         };
         let signature = keys.sign(&Body::Join(join.clone())).signature;
-        Change::Join(join, keys.id(), signature)
+        Change::Join(Box::new(join), keys.id(), signature)
     }
 
     fn decide(&mut self, changes: Vec<Change>) {
@@ -40,8 +41,8 @@ fn a_key_that_joined_and_left_without_working_leaves_nothing_behind() {
     for _ in 0..2 {
         run.decide(vec![run.request(&passing)]);
     }
-    assert_eq!(run.chain.agreed.members.len(), 4);
-    assert_eq!(run.chain.ledger.members().count(), 4);
+    assert_eq!(run.chain.members.all().len(), 4);
+    assert_eq!(run.chain.ledger.accounts().count(), 4);
 }
 
 #[test]
@@ -59,7 +60,7 @@ fn a_member_that_worked_and_left_is_forgotten_but_not_its_points() {
         let record = run.record_of(all, Vec::new(), Vec::new());
         run.advance(&record);
     }
-    assert_eq!(run.chain.agreed.members.len(), 3);
+    assert_eq!(run.chain.members.all().len(), 3);
     assert!(
         run.chain
             .ledger
@@ -72,8 +73,8 @@ fn a_member_that_worked_and_left_is_forgotten_but_not_its_points() {
 fn many_new_members_get_no_more_work_than_one() {
     let run = Run::new();
     let share = |new: u8| {
-        let founders = &run.chain.agreed.members;
-        let mut members = founders.clone();
+        let founders = run.chain.members.all();
+        let mut members = founders.to_vec();
         members.extend((0..new).map(|number| Member {
             id: PeerId([number; 32]),
             joined: Round(2),
@@ -95,13 +96,13 @@ fn many_new_members_get_no_more_work_than_one() {
 fn if_all_members_leave_one_stays_and_its_request_is_used_up() {
     let mut run = Run::new();
     let mut leaves: Vec<Change> = run.keys.iter().map(|keys| run.request(keys)).collect();
-    leaves.sort_by_key(crate::chain::apply::subject);
+    leaves.sort_by_key(Change::subject);
     run.decide(leaves.clone());
     assert_eq!((run.chain.active().count(), run.chain.voters().len()), (1, 1));
     assert!(
         leaves
             .iter()
-            .all(|leave| run.chain.check_change(&run.config, leave, SCHEME).is_err())
+            .all(|leave| run.chain.rules(&run.config, SCHEME).check_change(leave).is_err())
     );
 }
 
@@ -111,7 +112,7 @@ fn a_key_that_never_worked_does_not_inherit_the_run_when_the_voters_leave() {
     let idle = Keys::new([99; 32], SCHEME);
     run.decide(vec![run.request(&idle)]);
     let mut leaves: Vec<Change> = run.keys.iter().map(|keys| run.request(keys)).collect();
-    leaves.sort_by_key(crate::chain::apply::subject);
+    leaves.sort_by_key(Change::subject);
     run.decide(leaves);
     assert_eq!((run.chain.active().count(), run.chain.voters().len()), (2, 1));
     assert_eq!(run.chain.voters().weight_of(&idle.id()), 0);
@@ -123,9 +124,9 @@ fn if_no_member_has_weight_yet_only_those_with_counted_work_vote() {
     let idle = Keys::new([99; 32], SCHEME);
     run.decide(vec![run.request(&idle)]);
     // As after the voters have left: the work of the other members is too recent to give weight.
-    run.chain.agreed.has_probation = false;
-    run.chain.agreed.weights.clear();
-    for member in &mut run.chain.agreed.members {
+    run.chain.members.set_probation(false);
+    run.chain.votes.weights_mut().clear();
+    for member in run.chain.members.all_mut() {
         member.genesis_tokens = 0;
     }
     run.chain.update_voters(&run.config);
@@ -140,7 +141,7 @@ fn the_branch_of_a_former_member_outranks_that_of_a_key_that_never_worked_and_yi
     let idle = Keys::new([99; 32], SCHEME);
     run.decide(vec![run.request(&idle)]);
     run.decide(vec![run.request(&former)]);
-    for (id, weight) in &mut run.chain.agreed.weights {
+    for (id, weight) in run.chain.votes.weights_mut() {
         *weight = if *id == voter.id() { 1 } else { 1_000_000 };
     }
     // The standing does not depend on the records' contents, so copies of any record will do.

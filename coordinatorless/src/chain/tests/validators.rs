@@ -5,7 +5,6 @@ mod crowd;
 
 use super::*;
 use crate::chain::amendments::{Amendment, Ballot, Enactment};
-use crate::chain::validators::Validators;
 use crate::config::steering::keys;
 
 /// The founders of [`validated`].
@@ -34,11 +33,7 @@ fn ids(run: &Run, members: &[usize]) -> Vec<String> {
 }
 
 fn listed(run: &Run) -> Vec<usize> {
-    Validators::of(&run.chain)
-        .unwrap()
-        .ids()
-        .map(|id| run.index(id))
-        .collect()
+    run.chain.validators().unwrap().ids().map(|id| run.index(id)).collect()
 }
 
 /// A record in which the members from `first` on do their whole quotas.
@@ -48,7 +43,7 @@ fn record_from(run: &Run, first: usize, mut changes: Vec<Change>, mut verdicts: 
     let work = quotas
         .filter(|(_, quota)| *quota > 0)
         .map(|(at, quota)| run.sign(at, run.commit(at, quota)));
-    changes.sort_by_key(subject);
+    changes.sort_by_key(Change::subject);
     verdicts.sort_by_key(crate::chain::audits::key);
     run.record_of(work.collect(), changes, verdicts)
 }
@@ -67,7 +62,7 @@ fn enactment(run: &Run, amendment: &Amendment, voters: &[usize]) -> Change {
     let sign = |at: &usize| Ballot::new(amendment.id(), true).sign(amendment.run, &run.keys[*at]);
     let ballots = voters.iter().map(sign).map(|one| (one.signer, one.signature)).collect();
     let amendment = amendment.clone();
-    Enactment { amendment, ballots }.to_change()
+    Change::Enactment(Box::new(Enactment { amendment, ballots }))
 }
 
 /// Lets all present and future validators vote for this list. The record has the `other` changes too.
@@ -86,7 +81,7 @@ fn validators_have_one_vote_each_whoever_works_and_all_of_them_propose() {
     let (mut run, mut proposers) = (validated(4), BTreeSet::new());
     for _ in 0..40 {
         run.advance(&record_from(&run, 3, Vec::new(), Vec::new()));
-        proposers.insert(run.index(run.chain.agreed.proposers[1][0]));
+        proposers.insert(run.index(run.chain.voters().proposer(run.chain.agreed.round.next(), 0)));
     }
     assert_eq!(listed(&run), [0, 1, 2, 3]);
     assert_eq!(run.chain.voters().total(), 4);
@@ -94,7 +89,7 @@ fn validators_have_one_vote_each_whoever_works_and_all_of_them_propose() {
     assert_eq!(ChainState::from_bytes(&run.chain.to_bytes()).unwrap(), run.chain);
 
     for change in [Change::Evict(run.keys[0].id()), run.request(&run.keys[0])] {
-        let refusal = run.chain.check_change(&run.config, &change, SCHEME).unwrap_err();
+        let refusal = run.chain.rules(&run.config, SCHEME).check_change(&change).unwrap_err();
         assert!(refusal.to_string().contains("validator"), "{refusal}");
     }
 }
@@ -116,7 +111,7 @@ fn a_new_list_needs_a_quorum_of_the_old_one_and_each_new_validator() {
     assert!(passes(&[1, 2, 3, 4, 5]), "the replaced one has no veto");
     assert!(!passes(&[0, 1, 2, 3, 4]));
     assert!(!passes(&[2, 3, 4, 5]));
-    assert!(!run.chain.may_propose(&run.config, &run.keys[4].id()));
+    assert!(!run.chain.view(&run.config).may_propose(&run.keys[4].id()));
 }
 
 #[test]
@@ -167,7 +162,7 @@ fn every_new_list_becomes_the_signers_within_two_rounds() {
     ] {
         appoint(&mut run, list, Vec::new());
         play(&mut run, 2);
-        let signers = run.chain.agreed.statements.voters.iter();
+        let signers = run.chain.statements.voters().iter();
         assert_eq!(Vec::from_iter(signers.map(|signer| run.index(signer.member))), list);
     }
 }
@@ -175,9 +170,9 @@ fn every_new_list_becomes_the_signers_within_two_rounds() {
 #[test]
 fn a_record_has_room_for_each_validators_report_on_each_claim() {
     let mut run = validated(4);
-    let room = |run: &Run| run.chain.limits(&run.config).verdicts;
+    let room = |run: &Run| run.chain.audits.max_verdicts(run.chain.view(&run.config));
     let without_claims = room(&run);
     play(&mut run, 8);
-    let claims = run.chain.agreed.auditable_rounds.last().unwrap().work.len();
+    let claims = run.chain.audits.rounds().last().unwrap().work.len();
     assert!(claims > 0 && room(&run) >= without_claims + 4 * claims, "{claims}");
 }

@@ -9,13 +9,15 @@ use std::collections::BTreeMap;
 use super::Validators;
 use crate::chain::checks::open_audits::{Dispute, MAX_STRIKES};
 use crate::chain::limits;
+use crate::chain::money::ledger::Ledger;
+use crate::chain::view::RunView;
 use crate::types::{Finding, PeerId, SignedVerdict};
 
-impl Validators<'_> {
+impl Validators {
     /// The finding that ends a dispute. A sole validator is trusted entirely, so it needs no second one.
-    pub(in crate::chain) fn finding(self, open: &Dispute) -> Option<Finding> {
+    pub(in crate::chain) fn finding(&self, run: RunView<'_>, open: &Dispute) -> Option<Finding> {
         let is_sole = self.ids().eq([open.accuser]);
-        let finding = open.outcome(&self.0.voters()).or(is_sole.then_some(open.finding));
+        let finding = open.outcome(&run.voters()).or(is_sole.then_some(open.finding));
         finding.filter(|finding| matches!(finding, Finding::Match | Finding::Mismatch))
     }
 
@@ -32,20 +34,20 @@ impl Validators<'_> {
     }
 
     /// Whether a validator has a record for which any other member would be banned.
-    pub fn is_discredited(self, id: &PeerId) -> bool {
-        let strikes = self.0.ledger.get(id).map_or(0, |account| account.strikes);
-        self.0.is_convicted(id) || strikes >= MAX_STRIKES
+    pub fn is_discredited(ledger: &Ledger, id: &PeerId) -> bool {
+        let strikes = ledger.get(id).map_or(0, |account| account.strikes);
+        ledger.is_convicted(id) || strikes >= MAX_STRIKES
     }
 
     /// The validators that may sum, with their weights. Discredited ones may only if the others are no quorum, because a sum needs
     /// an honest countersigner.
-    pub(in crate::chain) fn summers(self) -> Vec<(PeerId, u64)> {
-        let all = &self.0.agreed.weights;
-        let credible: Vec<_> = all.iter().copied().filter(|(id, _)| !self.is_discredited(id)).collect();
+    pub(in crate::chain) fn summers(&self, ledger: &Ledger) -> Vec<(PeerId, u64)> {
+        let mut credible = self.weights();
+        credible.retain(|(id, _)| !Self::is_discredited(ledger, id));
         if credible.len() >= self.quorum() {
             credible
         } else {
-            all.clone()
+            self.weights()
         }
     }
 }

@@ -15,12 +15,9 @@
 
 use std::cmp::Reverse;
 
-use rkyv::{Archive, Deserialize, Serialize};
-
-use super::Validators;
+use super::{AuditPlan, Validators};
 use crate::chain::checks::open_audits::{AuditableRound, Claim};
-use crate::chain::state::ChainState;
-use crate::config::RunConfig;
+use crate::chain::view::RunView;
 use crate::types::*;
 
 const WHOLE_BITS: u32 = 20;
@@ -31,107 +28,71 @@ const WHOLE: u128 = 1 << WHOLE_BITS;
 /// Points count as escrow from this many rounds after their work on.
 pub(super) const ESCROW_AGE: u64 = 2;
 
-/// The audits of one round that can still be audited.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub(crate) struct AuditPlan {
-    pub(super) round: Round,
-    /// For each claim of [`AuditableRound::work`], the chance with which each validator replays it.
-    chances: Vec<u32>,
-    /// One entry for each report that a member has not opened this round.
-    pub(super) unopened: Vec<PeerId>,
-}
-
-impl AuditPlan {
-    /// Whether the auditor's VRF value `value` selects it to replay `member`.
-    pub(in crate::chain) fn selects(
-        &self,
-        round: &AuditableRound,
-        auditor: &PeerId,
-        member: &PeerId,
-        value: u64,
-    ) -> bool {
-        let claim = round.work.binary_search_by_key(member, |claim| claim.member);
-        let chance = claim.ok().and_then(|at| self.chances.get(at));
-        auditor != member
-            && round.can_select(auditor)
-            && chance.is_some_and(|chance| value >> (64 - WHOLE_BITS) < u64::from(*chance))
+/// The steps that each validator expects to replay in the next round, at most.
+pub fn audit_steps(run: RunView<'_>) -> u64 {
+    let settings = run.settings();
+    match settings.steering.audit_steps {
+        0 => settings.membership.max_quota.div_ceil(2),
+        steps => steps,
     }
 }
 
-impl Validators<'_> {
-    /// The steps that each validator expects to replay in the next round, at most.
-    pub fn audit_steps(self, config: &RunConfig) -> u64 {
-        let settings = self.0.typed_settings(config);
-        match settings.steering.audit_steps {
-            0 => settings.membership.max_quota.div_ceil(2),
-            steps => steps,
-        }
-    }
+/// The escrow of a member for its work in `round`: the points that cannot vest before the last dispute over that work ends.
+pub(in crate::chain) fn escrow(run: RunView<'_>, id: &PeerId, round: Round) -> u128 {
+    let (rewards, Some(account)) = (&run.config.rewards, run.ledger.get(id)) else {
+        return 0;
+    };
+    let last_conviction = round.0 + 2 * run.config.verification.verdict_rounds;
+    let is_at_stake = |earned: u64| earned + ESCROW_AGE <= round.0 && earned + rewards.vesting_rounds > last_conviction;
+    let at_stake = account.provisional.iter().filter(|grant| is_at_stake(grant.round.0));
+    let points = at_stake.fold(0_u128, |sum, grant| sum.saturating_add(grant.points));
+    // A point is a billion operations.
+    let tokens = points.saturating_mul(10_u128.pow(9)) / u128::from(rewards.flops_per_token);
+    tokens.min(u64::MAX.into())
+}
 
-    /// The escrow of a member for its work in `round`: the points that cannot vest before the last dispute over that work ends.
-    pub(in crate::chain) fn escrow(self, config: &RunConfig, id: &PeerId, round: Round) -> u128 {
-        let (rewards, Some(account)) = (&config.rewards, self.0.ledger.get(id)) else {
-            return 0;
-        };
-        let last_conviction = round.0 + 2 * config.verification.verdict_rounds;
-        let is_at_stake =
-            |earned: u64| earned + ESCROW_AGE <= round.0 && earned + rewards.vesting_rounds > last_conviction;
-        let at_stake = account.provisional.iter().filter(|grant| is_at_stake(grant.round.0));
-        let points = at_stake.fold(0_u128, |sum, grant| sum.saturating_add(grant.points));
-        // A point is a billion operations.
-        let tokens = points.saturating_mul(10_u128.pow(9)) / u128::from(rewards.flops_per_token);
-        tokens.min(u64::MAX.into())
-    }
+/// The tokens that each validator may expect to replay, times [`WHOLE`]. A batch has `batch` tokens.
+fn budget(run: RunView<'_>, batch: u128) -> u128 {
+    u128::from(audit_steps(run)) * batch * WHOLE
+}
 
+impl Validators {
     /// Whether any other validator can audit this member.
-    fn can_audit(self, id: &PeerId) -> bool {
+    fn can_audit(&self, id: &PeerId) -> bool {
         !self.ids().eq([*id])
     }
 
     /// The least chance with which each validator replays a claim of so many tokens.
-    fn chance(self, tokens: u128, escrow: u128) -> u128 {
+    fn chance(&self, tokens: u128, escrow: u128) -> u128 {
         let honest = self.count() as u128 / 3 + 1;
         (tokens * WHOLE).div_ceil((honest * escrow + tokens).max(1))
     }
 
-    /// The tokens that each validator may expect to replay, times [`WHOLE`]. A batch has `batch` tokens.
-    fn budget(self, config: &RunConfig, batch: u128) -> u128 {
-        u128::from(self.audit_steps(config)) * batch * WHOLE
-    }
-
     /// Lowers the next round's quotas until their audits fit the budget. Drops the members that must wait, and convicted validators.
-    pub(in crate::chain) fn limit_quotas(self, config: &RunConfig, quotas: &mut Vec<(PeerId, u64)>) {
-        let (chain, round) = (self.0, self.0.agreed.round.next());
-        let batch = u128::from(chain.batch_tokens(config));
-        let budget = self.budget(config, batch);
+    pub(in crate::chain) fn limit_quotas(&self, run: RunView<'_>, quotas: &mut Vec<(PeerId, u64)>) {
+        let batch = u128::from(run.batch_tokens());
+        let budget = budget(run, batch);
         let load = |batches: u64, escrow: u128| {
             let tokens = u128::from(batches) * batch;
             tokens * self.chance(tokens, escrow)
         };
 
-        quotas.retain(|(id, _)| !chain.is_convicted(id));
+        quotas.retain(|(id, _)| !run.ledger.is_convicted(id));
         let audited = quotas.iter().filter(|(id, _)| self.can_audit(id));
         let mut line: Vec<(PeerId, u64, u128)> = audited
-            .map(|(id, quota)| (*id, *quota, self.escrow(config, id, round)))
+            .map(|(id, quota)| (*id, *quota, escrow(run, id, run.next_round())))
             .collect();
         line.sort_by_cached_key(|(id, _, escrow)| {
-            let missed = chain.member(id).map(|member| member.missed_rounds);
+            let member = run.members.get(id);
+            let missed = member.map(|member| member.missed_rounds);
             // A key keeps its turn until its first points count as escrow.
-            let has_begun = chain
-                .member(id)
-                .is_some_and(|member| member.worked_in(chain.agreed.round));
-            let lot = Hash::derive("murmur/v1/first-batch", [chain.agreed.seed, id.0].as_flattened());
-            (
-                !Validators::include(chain, id),
-                Reverse(*escrow),
-                missed,
-                !has_begun,
-                lot,
-            )
+            let has_begun = member.is_some_and(|member| member.worked_in(run.agreed.round));
+            let lot = Hash::derive("murmur/v1/first-batch", [run.agreed.seed, id.0].as_flattened());
+            (!run.is_validator(id), Reverse(*escrow), missed, !has_begun, lot)
         });
         let mut used = 0;
         line.retain(|(id, _, escrow)| {
-            let is_validator = Validators::include(chain, id);
+            let is_validator = run.is_validator(id);
             let has_turn = is_validator || 2 * used < budget;
             used += u128::from(has_turn && !is_validator) * load(1, *escrow);
             has_turn
@@ -155,51 +116,57 @@ impl Validators<'_> {
         });
     }
 
-    /// Sets the chances for the round that has just become auditable, and forgets those of closed rounds.
-    pub(in crate::chain) fn plan_audits(chain: &mut ChainState, config: &RunConfig) {
-        let Some((all, last)) = Validators::of(chain).zip(chain.agreed.auditable_rounds.last()) else {
-            return;
-        };
-        let least = |claim: &Claim| all.chance(claim.tokens.into(), all.escrow(config, &claim.member, last.round));
+    /// Sets the chances for the last of the `auditable` rounds, which has just opened, and forgets those of closed rounds.
+    pub(in crate::chain) fn plan_audits(&mut self, run: RunView<'_>, auditable: &[AuditableRound]) {
+        let Some(last) = auditable.last() else { return };
+        let least = |claim: &Claim| self.chance(claim.tokens.into(), escrow(run, &claim.member, last.round));
         let least: Vec<u128> = last.work.iter().map(least).collect();
-        let budget = all.budget(config, chain.charter().batch_tokens(config, last.round).into());
-        let usual = WHOLE * u128::from(config.verification.audit_permille) / (1000 * all.count() as u128);
+        let budget = budget(run, run.charter.batch_tokens(run.config, last.round).into());
+        let usual = WHOLE * u128::from(run.config.verification.audit_permille) / (1000 * self.count() as u128);
         let floor = largest(usual, |floor| {
             let audited = last
                 .work
                 .iter()
                 .zip(&least)
-                .filter(|(claim, _)| all.can_audit(&claim.member));
-            audited
-                .map(|(claim, least)| u128::from(claim.tokens) * floor.max(*least))
-                .sum::<u128>()
-                <= budget
+                .filter(|(claim, _)| self.can_audit(&claim.member));
+            let loads = audited.map(|(claim, least)| u128::from(claim.tokens) * floor.max(*least));
+            loads.sum::<u128>() <= budget
         });
 
-        let mut plans = chain.ledger.audit_plans().unwrap_or_default();
-        plans.retain(|plan| chain.auditable(plan.round).is_some());
-        plans.push(AuditPlan {
+        self.plans
+            .retain(|plan| auditable.iter().any(|open| open.round == plan.round));
+        self.plans.push(AuditPlan {
             round: last.round,
             chances: least.into_iter().map(|least| least.max(floor) as u32).collect(),
             unopened: Vec::new(),
         });
-        chain.ledger.set_audit_plans(&plans);
     }
 
-    /// Returns the plan for a round that can still be audited; `None` in a run without validators.
-    pub(in crate::chain) fn audit_plan(chain: &ChainState, round: Round) -> Option<AuditPlan> {
-        chain.ledger.audit_plans()?.into_iter().find(|plan| plan.round == round)
+    fn chances(&self, round: &AuditableRound) -> &[u32] {
+        let plan = self.plans.iter().find(|plan| plan.round == round.round);
+        plan.map_or(&[], |plan| &plan.chances)
+    }
+
+    /// Whether the auditor's VRF value `value` selects it to replay `member`.
+    pub(in crate::chain) fn selects(
+        &self,
+        round: &AuditableRound,
+        auditor: &PeerId,
+        member: &PeerId,
+        value: u64,
+    ) -> bool {
+        let claim = round.work.binary_search_by_key(member, |claim| claim.member);
+        let chance = claim.ok().and_then(|at| self.chances(round).get(at));
+        auditor != member
+            && round.can_select(auditor)
+            && chance.is_some_and(|chance| value >> (64 - WHOLE_BITS) < u64::from(*chance))
     }
 
     /// The number of replays that the draw promises for a round that can still be audited.
-    pub fn expected_audits(self, round: &AuditableRound) -> f64 {
-        let chances = Self::audit_plan(self.0, round.round).map_or_else(Vec::new, |plan| plan.chances);
+    pub fn expected_audits(&self, round: &AuditableRound) -> f64 {
         let auditors = |claim: &Claim| round.weights.len() - usize::from(round.can_select(&claim.member));
-        let each = round
-            .work
-            .iter()
-            .zip(chances)
-            .map(|(claim, chance)| auditors(claim) as f64 * f64::from(chance));
+        let chances = round.work.iter().zip(self.chances(round));
+        let each = chances.map(|(claim, chance)| auditors(claim) as f64 * f64::from(*chance));
         each.sum::<f64>() / WHOLE as f64
     }
 }

@@ -190,7 +190,7 @@ impl Audits {
         // The accuser may have fetched the accumulators from the member. In a dispute (after an accusation) all voters
         // fetch them, so other voters may have them as well, and the member need not serve everyone.
         let others = context.others();
-        let validators = Validators::of(chain).into_iter().flat_map(Validators::ids);
+        let validators = chain.validators().into_iter().flat_map(Validators::ids);
         let also = task
             .accusation
             .map(|accused| accused.accuser)
@@ -230,7 +230,7 @@ impl Audits {
         verdict: Verdict,
         trace: Option<Trace>,
     ) -> Next<AuditOutcome> {
-        let accused = chain.dispute(&verdict).map(|open| open.finding);
+        let accused = chain.audits.dispute(&verdict).map(|open| open.finding);
         let about_trace = accused == Some(Finding::TraceWithheld) && verdict.finding == Finding::Match;
         // After the deadline the member need not answer. A mismatch is valid without the member's trace, and is then
         // reported at once.
@@ -320,7 +320,7 @@ impl Audits {
             .has_validators()
             .then(|| request_time(&context.net, &audit.asked.task));
         let (record, window) = (chain.agreed.round, &audit.asked.window);
-        let decision = match Validators::exist(chain) {
+        let decision = match chain.has_validators() {
             true => audit.retry.decide_as_validator(now, record, window),
             false => audit.retry.decide(now, record, window, bound),
         };
@@ -480,10 +480,10 @@ fn on_trace(
         commitment: question,
         ..
     } = query;
-    let bound = chain.trace_bound(&context.config.run, slot.round);
+    let bound = chain.charter.trace_bound(&context.config.run, slot.round);
     let limits = TraceLimits::new(&context.config.run.verification, &verdict);
     if verdict.draw > 0 {
-        let Some(claim) = chain.dispute(&verdict).map(|open| open.claim) else {
+        let Some(claim) = chain.audits.dispute(&verdict).map(|open| open.claim) else {
             return Vec::new();
         };
         verdict.finding = match answer {
@@ -499,7 +499,7 @@ fn on_trace(
         };
         return vec![report(verdict)];
     }
-    let claim = chain.auditable(slot.round).and_then(|open| open.claim(&member));
+    let claim = chain.audits.auditable(slot.round).and_then(|open| open.claim(&member));
     let Some(claim) = claim.filter(|_| slot.branch == chain.agreed.branch) else {
         return Vec::new();
     };

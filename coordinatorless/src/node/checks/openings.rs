@@ -141,8 +141,8 @@ impl Openings {
     fn serve_all(&mut self, chain: &ChainState) -> Result<Vec<Hash>, StoreError> {
         let (agreed, me) = (&chain.agreed, self.net.id());
         let mut needed: Vec<Hash> = chain.member(&me).map(|me| me.accumulator).into_iter().collect();
-        let auditable = agreed.auditable_rounds.iter().map(|open| open.round);
-        for round in auditable.chain(agreed.disputes.iter().map(|open| open.round)) {
+        let auditable = chain.audits.rounds().iter().map(|open| open.round);
+        for round in auditable.chain(chain.audits.disputes().iter().map(|open| open.round)) {
             let Some(decided) = self.store.record(round)? else {
                 continue;
             };

@@ -151,7 +151,7 @@ impl SpeedTests {
 
     /// Answers a member that asks for an opening.
     pub fn answer(&self, chain: &ChainState, branch: Branch, asked: Round, member: PeerId) -> Response {
-        let test = chain.speed_test(&member).filter(|test| test.requested_in == asked);
+        let test = chain.speed_tests.of(&member).filter(|test| test.requested_in == asked);
         let here = test.filter(|_| chain.agreed.branch == branch);
         match here.and_then(|test| self.openings.get(&test.key())) {
             Some(opening) => Response::Speed(opening.to_vec()),
@@ -168,7 +168,7 @@ fn member_timeout(members: usize) -> Duration {
 
 /// Returns whether this speed test is still in progress.
 fn is_open(chain: &ChainState, key: &Key) -> bool {
-    chain.speed_test(&key.0).is_some_and(|test| test.key() == *key)
+    chain.speed_tests.of(&key.0).is_some_and(|test| test.key() == *key)
 }
 
 #[cfg(test)]

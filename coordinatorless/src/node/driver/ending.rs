@@ -83,8 +83,8 @@ impl Driver {
         }
         let all_have_it = || {
             let members = chain
-                .agreed
                 .members
+                .all()
                 .iter()
                 .filter(|one| one.status != MemberStatus::Banned);
             state.tips().filter(|(_, tip)| *tip >= round).count() >= members.count()

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::{Driver, TaskOutcome};
-use crate::chain::validators::Validators;
 use crate::net::{NetEvent, Request, Response};
 use crate::node::context::NodeError;
 use crate::node::exchange::refusals::Refusals;
@@ -109,16 +108,16 @@ impl Driver {
     /// such a pass at its door.
     fn has_expired_pass(&self, message: &Signed) -> bool {
         let Body::Join(join) = &message.body else { return false };
-        let is_expired = join.visit().is_some_and(|visit| visit.guest.pass.has_expired());
-        is_expired && self.state.chain().is_open(&self.context.config.run)
+        let is_expired = join.guest.as_ref().is_some_and(|guest| guest.pass.has_expired());
+        is_expired && self.state.chain().view(&self.context.config.run).is_open()
     }
 
     /// Handles a request to join. If it is valid, keeps a link to the peer that wants to join. Also passes the peer's
     /// first request on to the other members, which the peer may be unable to reach.
     pub(super) fn hear_joiner(&mut self, message: &Signed, join: Join, is_direct: bool) {
         let (config, chain) = (&self.context.config.run, self.state.chain());
-        let change = Change::Join(join, message.signer, message.signature);
-        if !chain.is_from_candidate(config, &change, Scheme::Ed25519) {
+        let change = Change::Join(Box::new(join), message.signer, message.signature);
+        if !chain.rules(config, Scheme::Ed25519).is_from_candidate(&change) {
             return;
         }
         self.lobby.on_request(&message.signer, change);
@@ -142,7 +141,7 @@ impl Driver {
         let others = [self.joiners.ids(), self.bootstrap_peers()].concat();
         self.context.net.set_peers(&members, &self.context.members, &others);
         let chain = self.state.chain();
-        let is_confirmed_worker = |id: &PeerId| Validators::exist(chain) && !chain.is_on_probation(id);
+        let is_confirmed_worker = |id: &PeerId| chain.has_validators() && !chain.members.is_on_probation(id);
         let established = members
             .into_iter()
             .filter(|id| chain.is_established(id) || is_confirmed_worker(id));

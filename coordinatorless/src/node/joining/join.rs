@@ -188,7 +188,7 @@ pub fn after_absence<'a>(
         let own = own.unwrap_or_else(|| ChainState::genesis_of(agreed.id(), config));
         let (peers, patience): (Vec<PeerId>, _) = match ticket {
             Some(ticket) => (ticket.peers.iter().map(|peer| peer.id).collect(), RESPONSE_TIMEOUT),
-            None => (own.agreed.weights.iter().map(|(id, _)| *id).collect(), RETURN_TIMEOUT),
+            None => (own.votes.weights().iter().map(|(id, _)| *id).collect(), RETURN_TIMEOUT),
         };
         let Some(ahead) = start::left_behind(net, config, &own, &peers, patience).await else {
             return Ok(None);

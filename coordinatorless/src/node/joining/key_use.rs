@@ -129,7 +129,7 @@ fn counts(heartbeat: &Heartbeat, member: &PeerId, chain: &ChainState) -> bool {
 
 /// The round in which this peer's minority last went on alone, if `member` is one of the voters that it has left.
 fn left_in(chain: &ChainState, member: &PeerId) -> Option<Round> {
-    let contested = chain.agreed.contested.as_ref()?;
+    let contested = chain.authority.contested()?;
     let has_voted = contested.weights.iter().any(|(id, _)| id == member);
     has_voted.then_some(contested.since)
 }
@@ -137,7 +137,6 @@ fn left_in(chain: &ChainState, member: &PeerId) -> Option<Round> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::chain::Contested;
     use crate::chain::tests::Run;
     use crate::types::{Branch, Hash, MemberSet, Slot};
     use crate::wire::Keys;
@@ -172,14 +171,16 @@ mod tests {
 
     #[test]
     fn a_peer_that_went_on_alone_believes_its_former_voters_but_no_recording() {
-        let mut chain = Run::new().chain;
-        let (established, voter, stranger) = (chain.agreed.weights[0].0, PeerId([8; 32]), PeerId([9; 32]));
-        (chain.agreed.branch, chain.agreed.round) = (3, Round(50));
-        chain.agreed.contested = Some(Contested {
-            from: Round(4),
-            since: Round(10),
-            weights: vec![(voter, 1)],
-        });
+        let Run {
+            mut chain,
+            config,
+            keys,
+            ..
+        } = Run::new();
+        let (established, voter, stranger) = (keys[0].id(), keys[1].id(), PeerId([9; 32]));
+        chain.agreed.round = Round(9);
+        let mut chain = chain.regrouped(&config, 3, &[established]);
+        chain.agreed.round = Round(50);
         let shown = [heartbeat(0, 9), heartbeat(0, 10), heartbeat(3, 50), heartbeat(3, 51)];
         let counted = |member| shown.each_ref().map(|one| counts(one, &member, &chain));
         assert_eq!(counted(voter), [false, true, false, true]);

@@ -178,7 +178,12 @@ impl Worker {
             }
         };
         let (own, config) = (check.clone(), self.config.clone());
-        let read = move |_: &dyn Summer| Ok(own.before.read_inputs(&config, &own.signed.sum, &list, Scheme::Ed25519));
+        let read = move |_: &dyn Summer| {
+            Ok(own
+                .before
+                .rules(&config, Scheme::Ed25519)
+                .read_inputs(&own.signed.sum, &list))
+        };
         let Some(inputs) = self.compute(read).await.ok()? else {
             return Some(done(false, Vec::new()));
         };

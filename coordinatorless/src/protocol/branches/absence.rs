@@ -16,7 +16,6 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use crate::chain::ChainState;
-use crate::chain::validators::Validators;
 use crate::protocol::context::{Context, Outbox};
 use crate::protocol::round::peers::Peers;
 use crate::types::*;
@@ -173,7 +172,7 @@ impl Absence {
 
     /// Returns the voters for which this peer waits. While there are any, it neither trains nor begins a branch.
     pub fn awaited(&self, ctx: &Context, peers: &Peers, now: Micros) -> Vec<PeerId> {
-        if let Some(validators) = Validators::of(&ctx.chain).filter(|_| !ctx.is_finished()) {
+        if let Some(validators) = ctx.chain.validators().filter(|_| !ctx.is_finished()) {
             return validators.awaited(|id| peers.is_alive(ctx, now, id));
         }
         let was_away = self.returned.is_some() || !ctx.is_member(&ctx.me());
@@ -203,7 +202,7 @@ impl Absence {
 
     /// Whether this peer waits for voters that have signed off, or that may have done so during its own break.
     pub fn awaits_rest(&self, ctx: &Context, peers: &Peers, now: Micros) -> bool {
-        let may_rest = |id: &PeerId| self.signed_off.contains_key(id) || ctx.chain.has_left(&ctx.me());
+        let may_rest = |id: &PeerId| self.signed_off.contains_key(id) || ctx.chain.members.has_left(&ctx.me());
         self.awaited(ctx, peers, now).iter().any(may_rest)
     }
 
@@ -250,7 +249,9 @@ fn survivors(ctx: &Context, peers: &Peers, now: Micros) -> Vec<PeerId> {
 /// weight, or one of them must have worked before, and be no stranger of an open run.
 fn are_known(ctx: &Context, members: &[PeerId]) -> bool {
     let chain = &ctx.chain;
-    let is_known = |id: &PeerId| (chain.is_established(id) || chain.trusted_tokens(id) > 0) && !chain.is_stranger(id);
+    let is_known = |id: &PeerId| {
+        (chain.is_established(id) || chain.members.trusted_tokens(id) > 0) && !chain.members.is_stranger(id)
+    };
     ctx.voters
         .honest(members.iter().map(|id| ctx.voters.weight_of(id)).sum())
         || members.iter().any(is_known)

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use crate::chain::ChainState;
 use crate::chain::branches::{CERTIFIED, branch_start, verify_next};
 use crate::chain::forks::{Standing, has_majority};
-use crate::chain::validators::Validators;
 use crate::protocol::context::Context;
 use crate::protocol::round::peers::Peers;
 use crate::types::*;
@@ -170,7 +169,7 @@ impl OtherBranches {
         let Some(first) = theirs.first() else {
             return Ok(Choice::Stay { sends_tip: false });
         };
-        if Validators::exist(fork) {
+        if fork.has_validators() {
             // Every record is final at once (R52). A former validator can sign a second history from its own time.
             verify_next(fork, &ctx.config, first, ctx.scheme)?;
             return Ok(Choice::Split);
@@ -212,7 +211,7 @@ impl OtherBranches {
         }
         own.is_final |= ctx.chain.has_ended_for_good(&ctx.config);
         // A release let absent members choose among its branches. This peer gives up none that they may have chosen (R44).
-        let released = ctx.chain.last_released_round().0.saturating_sub(fork.agreed.round.0);
+        let released = ctx.chain.agreed.last_released.0.saturating_sub(fork.agreed.round.0);
         own.is_final |=
             fork.has_absent_deciders() && (own.weight > CERTIFIED || released >= ctx.config.membership.finality_rounds);
         let stays = own >= other && !other.is_final;

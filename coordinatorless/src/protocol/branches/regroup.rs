@@ -216,7 +216,7 @@ impl Regrouping {
         }
         let mut alive = peers.alive(ctx, ctx.now);
         if !ctx.is_member(&ctx.me()) {
-            if alive.iter().any(|id| ctx.chain.is_established(id)) || !ctx.chain.is_former_member(&ctx.me()) {
+            if alive.iter().any(|id| ctx.chain.is_established(id)) || !ctx.chain.members.is_former(&ctx.me()) {
                 return false;
             }
             alive = vec![ctx.me()];

@@ -199,7 +199,7 @@ pub(in crate::protocol) fn locate(ctx: &Context, records: Vec<Arc<CertifiedRecor
     let parent = first.record.slot.round.previous();
     match state_after(ctx, parent) {
         // The parent of a first record may be its own roster.
-        Some(base) if base.agreed.record == first.record.parent || base.gatherer(&ctx.config).is_some() => {
+        Some(base) if base.agreed.record == first.record.parent || base.view(&ctx.config).gatherer().is_some() => {
             Located::Here(base, new)
         }
         None if parent < ctx.chain.agreed.round => Located::Older(new),
@@ -230,7 +230,7 @@ pub(in crate::protocol) fn check_next(
     // The proof of a regroup is not a part of the record, so others can leave it out. This peer must store it with the
     // first record of its branch.
     let continues = decided.regroup.is_empty() && decided.record.slot.branch == mine && ctx.chain.fork.is_none();
-    let (state, share) = match continues && base.gatherer(&ctx.config).is_none() {
+    let (state, share) = match continues && base.view(&ctx.config).gatherer().is_none() {
         true => ((*ctx.chain).clone(), CERTIFIED),
         false => branch_start(base, &ctx.config, decided, ctx.scheme)?,
     };

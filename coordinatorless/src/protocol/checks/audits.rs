@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::chain::TrainingTask;
 use crate::chain::audits::{self, AuditTask, Dispute, Key};
-use crate::chain::validators::Validators;
 use crate::protocol::context::{Context, Outbox};
 use crate::protocol::event::Effect;
 use crate::types::*;
@@ -66,7 +65,7 @@ impl Audits {
     /// round waits for it until the deadline. Missing openings count too, or the wait would tell a member that it is drawn.
     pub fn is_behind(&self, ctx: &Context) -> bool {
         let mut running = self.started.difference(&self.done);
-        Validators::exist(&ctx.chain) && running.any(|(round, ..)| *round < ctx.chain.agreed.round)
+        ctx.chain.has_validators() && running.any(|(round, ..)| *round < ctx.chain.agreed.round)
     }
 
     pub fn on_leave(&mut self, ctx: &Context) {
@@ -77,7 +76,8 @@ impl Audits {
     /// `expects_requests`: the round in progress may count its work, or an audit has begun.
     pub fn awaits_auditors(&self, ctx: &Context, now: Micros, expects_requests: bool) -> bool {
         let (agreed, me) = (&ctx.chain.agreed, ctx.me());
-        let has_auditors = ctx.config.verification.audit_permille > 0 && agreed.weights.iter().any(|(id, _)| *id != me);
+        let has_auditors =
+            ctx.config.verification.audit_permille > 0 && ctx.chain.votes.weights().iter().any(|(id, _)| *id != me);
         let was_counted = ctx.chain.member(&me).is_some_and(|me| me.worked_in(agreed.round));
         self.left_at.is_some_and(|at| now < at + MAX_STAY)
             && has_auditors
@@ -88,17 +88,16 @@ impl Audits {
     /// audited. A peer that is leaving sends them all, or its audits would be neither counted nor paid.
     pub fn take_due(&mut self, ctx: &Context) -> Vec<Verdict> {
         let (chain, hands_over) = (&ctx.chain, ctx.leaving);
-        let must_be_withheld =
-            |verdict: &Verdict| !hands_over && chain.must_be_withheld(&ctx.config.verification, verdict);
+        let must_be_withheld = |verdict: &Verdict| !hands_over && audits::Audits::must_be_withheld(ctx.view(), verdict);
         let (mut early, due): (Vec<_>, Vec<_>) = std::mem::take(&mut self.withheld)
             .into_iter()
             .partition(must_be_withheld);
         early.retain(|verdict| {
-            verdict.slot.branch == chain.agreed.branch && chain.auditable(verdict.slot.round).is_some()
+            verdict.slot.branch == chain.agreed.branch && chain.audits.auditable(verdict.slot.round).is_some()
         });
         self.withheld = early;
         self.matches
-            .retain(|verdict| chain.auditable(verdict.slot.round).is_some());
+            .retain(|verdict| chain.audits.auditable(verdict.slot.round).is_some());
         due
     }
 
@@ -126,8 +125,8 @@ impl Audits {
     fn draw(&mut self, ctx: &Context) {
         let (chain, branch, me) = (&ctx.chain, ctx.chain.agreed.branch, ctx.me());
         self.selected
-            .retain(|(of, round), _| *of == branch && chain.auditable(*round).is_some());
-        for auditable in &chain.agreed.auditable_rounds {
+            .retain(|(of, round), _| *of == branch && chain.audits.auditable(*round).is_some());
+        for auditable in chain.audits.rounds() {
             let round = auditable.round;
             let is_drawn = self.selected.contains_key(&(branch, round));
             let Some((_, decided)) = ctx.history.get(&round).filter(|_| !is_drawn) else {
@@ -139,11 +138,14 @@ impl Audits {
             let is_stale = round < chain.agreed.round
                 && chain.agreed.round.next() >= audits::trace_request_deadline(&ctx.config.verification, round);
             if was_member && !is_stale && auditable.can_select(&me) {
-                let drawn = chain.selection(&ctx.config, auditable);
                 for member in decided.record.contributions.iter().map(|one| one.member) {
-                    let is_selected = |lot| drawn.selects(&me, &member, lot);
+                    let is_selected = |lot| {
+                        chain
+                            .authority
+                            .selects(&ctx.config.verification, auditable, &me, &member, lot)
+                    };
                     let lot = ctx.vrf.prove_selection(&auditable.seed, round, &member, is_selected);
-                    if lot.is_some() || (Validators::exist(chain) && member != me) {
+                    if lot.is_some() || (chain.has_validators() && member != me) {
                         selected.push((member, lot));
                     }
                 }
@@ -158,10 +160,10 @@ impl Audits {
         let (chain, me) = (&ctx.chain, ctx.me());
         let is_disputed = move |round: Round, member: PeerId| {
             let about = |open: &Dispute| (open.round, open.member) == (round, member);
-            chain.agreed.disputes.iter().any(about)
+            chain.audits.disputes().iter().any(about)
         };
         self.selected.iter().flat_map(move |((_, round), selected)| {
-            let auditable = chain.auditable(*round);
+            let auditable = chain.audits.auditable(*round);
             let open = selected.iter().filter(move |(member, _)| {
                 auditable.is_some_and(|one| !one.is_audited_by(*member, me)) && !is_disputed(*round, *member)
             });
@@ -189,10 +191,10 @@ impl Audits {
 /// The disputed rounds that this peer, as a voter, still has to audit.
 fn disputes(ctx: &Context) -> impl Iterator<Item = (Key, AuditTask)> {
     let (chain, me) = (&ctx.chain, ctx.me());
-    let votes = chain.agreed.weights.binary_search_by_key(&me, |(id, _)| *id).is_ok();
+    let votes = chain.votes.weights().binary_search_by_key(&me, |(id, _)| *id).is_ok();
     let open = chain
-        .agreed
-        .disputes
+        .audits
+        .disputes()
         .iter()
         .filter(move |open| votes && open.awaits_vote_of(&me))
         .filter(move |open| {

@@ -4,6 +4,7 @@
 //! event loop, and members' proofs first. Each key gets one check in a test, and few proofs wait. A flood of false ones can
 //! delay other applicants until the next test, but not the round.
 
+use crate::chain::open::places;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::chain::lottery::Proof;
@@ -41,11 +42,11 @@ impl EntryTest {
     /// Begins a round. If it is a test that this peer must take, orders the computation.
     pub fn start_round(&mut self, ctx: &Context, wants_place: impl FnOnce() -> bool, out: &mut Outbox) {
         *self = Self::default();
-        if !ctx.chain.is_test(&ctx.config) {
+        if !ctx.chain.strangers.is_test(ctx.view()) {
             return;
         }
-        let challenge = *self.challenge.insert(ctx.chain.challenge());
-        if !ctx.is_server && ctx.chain.needs_test(&ctx.config, &ctx.me()) && wants_place() {
+        let challenge = *self.challenge.insert(ctx.chain.agreed.challenge());
+        if !ctx.is_server && ctx.chain.strangers.needs_test(ctx.view(), &ctx.me()) && wants_place() {
             let train = micros(ctx.settings.timing.train_secs);
             let time = micros(ctx.settings.timing.collect_secs).saturating_sub(DELIVERY);
             out.order_test(TestTask::Play {
@@ -79,8 +80,8 @@ impl EntryTest {
     }
 
     fn apply(&mut self, ctx: &Context, join: Join, proof: Option<Proof>, out: &mut Outbox) {
-        let batch = ctx.chain.batch_tokens(&ctx.config);
-        let Some(proof) = proof.filter(|proof| ctx.chain.worth(&ctx.config, proof) >= batch) else {
+        let batch = ctx.view().batch_tokens();
+        let Some(proof) = proof.filter(|proof| places::worth(ctx.view(), proof) >= batch) else {
             return out.warn(
                 "this computer did less work in the entry test than one batch needs, so the run gives it no place. It tries again in the next test; close other programs, or use a faster device"
                     .to_owned(),
@@ -96,7 +97,12 @@ impl EntryTest {
             signature: ctx.sign_and_send(application.body(), out).signature,
             application,
         };
-        if ctx.chain.check_application(&ctx.config, &own, ctx.scheme).is_ok() {
+        if ctx
+            .chain
+            .strangers
+            .check_application(ctx.view(), &own, ctx.scheme)
+            .is_ok()
+        {
             self.accepted.insert(ctx.me(), own.clone());
         }
         self.own = Some(own);
@@ -127,7 +133,11 @@ impl EntryTest {
             && may_deliver
             && has_room
             && !is_known
-            && ctx.chain.check_application(&ctx.config, &one, ctx.scheme).is_ok()
+            && ctx
+                .chain
+                .strangers
+                .check_application(ctx.view(), &one, ctx.scheme)
+                .is_ok()
         {
             self.waiting.push((from, one));
         }

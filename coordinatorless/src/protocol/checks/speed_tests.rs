@@ -89,8 +89,8 @@ impl SpeedTests {
         let until = ctx.now + micros(ctx.config.verification.speed_test_secs);
         let decided_here = std::mem::take(&mut self.decided_here);
         self.tests
-            .retain(|key, _| chain.speed_test(&key.0).is_some_and(|test| test.key() == *key));
-        for test in &chain.agreed.speed_tests {
+            .retain(|key, _| chain.speed_tests.of(&key.0).is_some_and(|test| test.key() == *key));
+        for test in chain.speed_tests.all() {
             let is_timed = test.requested_in == round && decided_here;
             let status = self.tests.entry(test.key()).or_default();
             if is_timed {
@@ -121,7 +121,7 @@ impl SpeedTests {
             return;
         }
         let drawn = |test: &&SpeedTest| test.opening.is_some() && test.member != me;
-        for test in ctx.chain.agreed.speed_tests.iter().filter(drawn) {
+        for test in ctx.chain.speed_tests.all().iter().filter(drawn) {
             let providers = self.providers(ctx, peers, test);
             if !providers.is_empty() {
                 out.push(Effect::CheckSpeed(Box::new(SpeedCheck {
@@ -157,7 +157,7 @@ impl SpeedTests {
 
     /// Sends this peer's own claim again, if no record contains it yet.
     pub fn repeat_claim(&self, ctx: &Context, out: &mut Outbox) {
-        let own = ctx.chain.speed_test(&ctx.me()).filter(|test| test.claim.is_none());
+        let own = ctx.chain.speed_tests.of(&ctx.me()).filter(|test| test.claim.is_none());
         let claim = own.and_then(|test| self.tests.get(&test.key())?.claim.clone());
         if let Some(claim) = claim.filter(|_| !ctx.observing) {
             ctx.send(claim, out);
@@ -189,7 +189,7 @@ impl SpeedTests {
             self.early.insert(member, message.clone());
             return None;
         }
-        let test = ctx.chain.speed_test(&member)?;
+        let test = ctx.chain.speed_tests.of(&member)?;
         if test.requested_in != claim.slot.round.previous() || test.claim.is_some() {
             return None; // the test is over, or a record has its claim
         }
@@ -200,7 +200,7 @@ impl SpeedTests {
         if known.is_some() && !is_second {
             return None;
         }
-        if let Err(violation) = ctx.chain.check_speed(&step, ctx.scheme) {
+        if let Err(violation) = ctx.chain.speed_tests.check(&ctx.chain.agreed, &step, ctx.scheme) {
             out.reject(member, "speed", violation.to_string());
             return None;
         }
@@ -239,7 +239,7 @@ impl SpeedTests {
             let is_proven = u32::from(status.is_some_and(|status| status.is_proven));
             is_claimed << index | is_proven << (index + MAX_TESTS)
         };
-        let tests = ctx.chain.agreed.speed_tests.iter().take(MAX_TESTS).enumerate();
+        let tests = ctx.chain.speed_tests.all().iter().take(MAX_TESTS).enumerate();
         tests.map(of).fold(0, |all, one| all | one)
     }
 
@@ -273,7 +273,7 @@ impl SpeedTests {
             let is_known = status.confirms(&step) && self.is_widely_confirmed(ctx, peers, &step);
             is_known.then_some(step)
         };
-        let tests = ctx.chain.agreed.speed_tests.iter().filter(|_| view < CENSORSHIP_VIEWS);
+        let tests = ctx.chain.speed_tests.all().iter().filter(|_| view < CENSORSHIP_VIEWS);
         tests.filter_map(step).collect()
     }
 
@@ -282,7 +282,7 @@ impl SpeedTests {
     /// confirm it.
     pub fn unconfirmed(&self, ctx: &Context, peers: &Peers, record: &Record) -> Option<PeerId> {
         let is_unconfirmed = |step: &&SpeedStep| {
-            let test = ctx.chain.speed_test(&step.member());
+            let test = ctx.chain.speed_tests.of(&step.member());
             let Some(status) = test.and_then(|test| self.tests.get(&test.key())) else {
                 return true;
             };
@@ -306,7 +306,7 @@ fn confirms(ctx: &Context, peers: &Peers, id: &PeerId, bit: u32) -> bool {
 
 /// The bit with which a heartbeat confirms this step of a speed test.
 fn bit_of(ctx: &Context, step: &SpeedStep) -> Option<u32> {
-    let tests = &ctx.chain.agreed.speed_tests;
+    let tests = ctx.chain.speed_tests.all();
     let index = tests.binary_search_by_key(&step.member(), |test| test.member).ok()?;
     match step {
         SpeedStep::Claimed(..) => Some(1 << index),

@@ -17,14 +17,17 @@ pub(in crate::protocol) struct TestRequests {
 
 impl TestRequests {
     pub fn start_round(&mut self, ctx: &Context) {
-        self.is_asked = self.is_asked && ctx.chain.can_call_test(&ctx.config);
+        self.is_asked = self.is_asked && ctx.chain.strangers.can_call_test(ctx.view());
     }
 
     /// Asks for a test if this peer needs one, and could train afterwards. `join` is its request to join.
     pub fn ask(&mut self, ctx: &Context, join: Option<Join>, has_pass: bool, out: &mut Outbox) {
         let (chain, slot) = (&ctx.chain, ctx.slot());
         let can_train = !ctx.is_server && ctx.model.is_some();
-        let is_due = || chain.can_call_test(&ctx.config) && chain.awaits_test(&ctx.config, &ctx.me());
+        let is_due = || {
+            chain.strangers.can_call_test(chain.view(&ctx.config))
+                && chain.strangers.awaits_test(chain.view(&ctx.config), &ctx.me())
+        };
         let Some(join) = join.filter(|_| can_train && is_due()) else {
             return;
         };
@@ -39,7 +42,7 @@ impl TestRequests {
 
     /// Notes another key's request. Only the first one is passed on, because one is as good as many.
     pub fn on_request(&mut self, ctx: &Context, request: &SignedApplication, out: &mut Outbox) {
-        if !self.is_asked && ctx.chain.deserves_test(&ctx.config, request) {
+        if !self.is_asked && ctx.chain.strangers.deserves_test(ctx.view(), request) {
             self.is_asked = true;
             ctx.relay(request.message(), out);
         }

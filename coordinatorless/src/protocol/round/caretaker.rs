@@ -4,13 +4,13 @@
 //! then, because it may have the only copy of the last updates.
 
 use super::peers::Peers;
-use crate::chain::border::caretaker_entry;
+use crate::chain::friends::caretaker;
 use crate::protocol::context::Context;
 use crate::types::*;
 
 /// Returns the serving member that has been there longest, among those that are in this round and stay.
 pub(super) fn candidate(ctx: &Context, peers: &Peers, leavers: &[PeerId]) -> Option<PeerId> {
-    if !ctx.chain.allows_caretaker() || ctx.is_idle() {
+    if !!ctx.chain.has_validators() || ctx.is_idle() {
         return None;
     }
     let current = peers.current(ctx).map(|(id, _)| id).filter(|id| *id != ctx.me());
@@ -26,15 +26,15 @@ pub(super) fn may_appear(ctx: &Context, peers: &Peers) -> bool {
     let (chain, me) = (&ctx.chain, ctx.me());
     let is_current = |id: &PeerId| peers.heartbeat(id).is_some_and(|one| one.slot == ctx.slot());
     let is_unknown = |id: PeerId| id != me && peers.is_here(ctx, &id) && !is_current(&id);
-    chain.allows_caretaker() && chain.holds_last_votes(&ctx.config, &me) && chain.active().any(is_unknown)
+    !chain.has_validators() && chain.deciders(&ctx.config).holds_last_votes(&me) && chain.active().any(is_unknown)
 }
 
 /// Returns the entry that names a caretaker, if a record with these changes of `membership` needs one.
 pub(in crate::protocol) fn entry(ctx: &Context, peers: &Peers, membership: &[Change]) -> Option<Change> {
-    let changing: Vec<PeerId> = membership.iter().map(crate::chain::subject).collect();
-    let is_needed = ctx.chain.needs_caretaker(&ctx.config, &Vec::from_iter(membership));
+    let changing: Vec<PeerId> = membership.iter().filter_map(Change::member).collect();
+    let is_needed = caretaker::is_needed(ctx.view(), &Vec::from_iter(membership));
     let id = is_needed.then(|| candidate(ctx, peers, &changing))??;
-    Some(caretaker_entry(ctx.slot().run, id))
+    Some(Change::Caretaker(id))
 }
 
 /// Returns the caretaker that the last record has named.

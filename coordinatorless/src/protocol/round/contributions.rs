@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::peers::Peers;
 use super::workers;
 use crate::chain::TrainingTask;
-use crate::chain::validators::Validators;
 use crate::notice::Missed;
 use crate::protocol::context::{Context, FULL_MESH_LIMIT, Outbox};
 use crate::protocol::event::{Effect, EncodedUpdate};
@@ -222,9 +221,7 @@ impl Contributions {
             commit: commit.clone(),
             signature: message.signature,
         };
-        let checked = ctx
-            .chain
-            .check_commit(&ctx.config, &ctx.assignment, &contribution, ctx.scheme);
+        let checked = ctx.rules().check_commit(&ctx.assignment, &contribution);
         if let Err(violation) = checked {
             return out.reject(signer, "commit", violation.to_string());
         }
@@ -505,7 +502,7 @@ impl Contributions {
     /// behind, and never get weight. New keys can abuse the rule, but they can take over such a run anyway.
     fn held_up(&self, ctx: &Context, peers: &Peers) -> Option<u64> {
         let working = &ctx.assignment.members;
-        if ctx.chain.agreed.has_probation || working.len() > FULL_MESH_LIMIT {
+        if ctx.chain.members.has_probation() || working.len() > FULL_MESH_LIMIT {
             return None;
         }
         let awaited = |id: &PeerId| {
@@ -579,8 +576,8 @@ impl Contributions {
             member.is_some_and(|member| ctx.relays_for(&member, REPEATERS) || is_listed(*index))
         };
         let repeated: Vec<usize> = self.held_members.iter().copied().filter(repeats).collect();
-        let is_large = ctx.voters.len() >= FULL_MESH_LIMIT
-            || (Validators::exist(&ctx.chain) && ctx.topology.len() > FULL_MESH_LIMIT);
+        let is_large =
+            ctx.voters.len() >= FULL_MESH_LIMIT || (ctx.chain.has_validators() && ctx.topology.len() > FULL_MESH_LIMIT);
         for (id, heartbeat) in peers.current(ctx).filter(|(id, _)| *id != me) {
             // In a large run, members without a vote get commits from their neighbours, or with the decided record.
             if ctx.voters.weight_of(&id) == 0 && is_large {

@@ -18,7 +18,6 @@ use std::sync::Arc;
 
 use super::peers::Peers;
 use crate::agreement::Agreement;
-use crate::chain::border::request_message;
 use crate::protocol::context::{Context, FULL_MESH_LIMIT, Outbox};
 use crate::protocol::event::Effect;
 use crate::types::*;
@@ -189,7 +188,8 @@ impl Forwarding {
         if let Some((id, holder)) = next.filter(|_| ctx.is_member(&ctx.me())) {
             holder.asked += 1;
             let (view, record) = holder.proposal;
-            let message = ctx.keys.sign(&request_message(Slot { view, ..ctx.slot() }, record));
+            let slot = Slot { view, ..ctx.slot() };
+            let message = ctx.keys.sign(&Body::Request(ProposalRequest { slot, record }));
             out.push(Effect::Send(*id, message));
         }
     }

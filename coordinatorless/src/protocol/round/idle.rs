@@ -6,6 +6,7 @@
 use super::contributions::Contributions;
 use super::peers::Peers;
 use crate::chain::audits::trace_request_deadline;
+use crate::chain::ending;
 use crate::chain::ending::Phase;
 use crate::chain::limits::is_routine;
 use crate::protocol::context::Context;
@@ -24,7 +25,7 @@ pub(in crate::protocol) fn commit(ctx: &Context, is_auditing: bool) -> Option<Co
     }
     Some(Commit {
         statement_signature: ctx.statement_signature(),
-        ..ctx.chain.empty_commit(ctx.model?)
+        ..ctx.chain.agreed.empty_commit(ctx.model?)
     })
 }
 
@@ -32,7 +33,7 @@ pub(in crate::protocol) fn commit(ctx: &Context, is_auditing: bool) -> Option<Co
 fn awaits_judgement(ctx: &Context) -> bool {
     let can_amend = |settles: Round| settles > ctx.chain.agreed.round.next();
     ctx.judged_model.is_some_and(|root| Some(root) != ctx.model)
-        && ctx.chain.settles_in(&ctx.config).is_some_and(can_amend)
+        && ctx.chain.statements.settles_in(ctx.view()).is_some_and(can_amend)
 }
 
 /// Whether this peer holds its commit back until its `own` verdicts have had time to arrive. A match needs no time in the first
@@ -56,14 +57,14 @@ pub(in crate::protocol) fn complete_at(ctx: &Context, peers: &Peers, contributio
     let present = contributions.available(ctx, ctx.model?);
     let is_present = |id: &PeerId| present.binary_search_by_key(id, |one| one.member).is_ok();
     // Keys cost nothing, so only members with weight or work are awaited.
-    let counts = |id: &PeerId| ctx.voters.weight_of(id) > 0 || ctx.chain.trusted_tokens(id) > 0;
+    let counts = |id: &PeerId| ctx.voters.weight_of(id) > 0 || ctx.chain.members.trusted_tokens(id) > 0;
     let missing = || ctx.chain.active().filter(|id| !is_present(id) && counts(id));
     let is_complete = !present.is_empty() && !missing().any(|id| peers.is_alive(ctx, ctx.now, &id));
     let has_audits = ctx.config.verification.audit_permille > 0 && ctx.topology.len() > 1;
     match ctx.chain.phase(&ctx.config) {
         Phase::Auditing if has_audits => {
             // Reports on sums have no auditor that waits for them.
-            let is_prompt = || ctx.chain.sum_audits() == Default::default();
+            let is_prompt = || !ctx.chain.sums.are_open();
             let least = || match missing().next() {
                 Some(_) => RESTART_TIME,
                 None if is_prompt() => 0,
@@ -72,7 +73,11 @@ pub(in crate::protocol) fn complete_at(ctx: &Context, peers: &Peers, contributio
             is_complete.then(|| ctx.round_began + least())
         }
         Phase::Paused => None,
-        Phase::Waiting => ctx.chain.ends_wait(&present).then_some(ctx.now),
+        Phase::Waiting => ctx
+            .chain
+            .statements
+            .ends_wait(ctx.deciders(), &present)
+            .then_some(ctx.now),
         _ if is_complete => Some(ctx.now),
         // Liars must not slow these many rounds. So the others get as long again as the quorum has taken.
         _ => contributions
@@ -97,7 +102,7 @@ pub(in crate::protocol) fn judged_at(
     let has_quorum = ctx.voters.quorum(weight.sum());
     let is_due = match ctx.chain.phase(&ctx.config) {
         Phase::Paused => false,
-        Phase::Waiting => ctx.chain.ends_wait(&record.contributions),
+        Phase::Waiting => ctx.chain.statements.ends_wait(ctx.deciders(), &record.contributions),
         Phase::Auditing => has_quorum && complete_at(ctx, peers, contributions).is_some_and(|at| at <= ctx.now),
         _ => has_quorum,
     };
@@ -115,7 +120,7 @@ pub(in crate::protocol) fn may_regroup(ctx: &Context, alive: &[PeerId]) -> bool 
     let has_worked =
         |id: &PeerId| *id != ctx.me() && ctx.chain.ledger.get(id).is_some_and(|account| account.tokens > 0);
     // Only the founder can certify a roster.
-    if ctx.chain.is_gathered() || ctx.is_server && !alive.iter().any(has_worked) {
+    if ctx.chain.agreed.is_gathered() || ctx.is_server && !alive.iter().any(has_worked) {
         return false;
     }
     if !ctx.chain.is_trained(&ctx.config) {
@@ -134,7 +139,7 @@ pub(in crate::protocol) fn is_stranded(ctx: &Context, peers: &Peers, now: Micros
     if !ctx.chain.is_trained(config) || ctx.chain.has_ended(config) {
         return false;
     }
-    let rounds = ctx.chain.waiting_rounds(config) as f64;
+    let rounds = ending::waiting_rounds(ctx.chain.view(config)) as f64;
     // A majority regroups within half of this time.
     let regroup = 2.0 * (time.collect_secs + time.fetch_secs + config.membership.regroup_secs);
     let weight = || peers.alive(ctx, now).iter().map(|id| ctx.voters.weight_of(id)).sum();

@@ -10,6 +10,7 @@
 //! because their work would otherwise be discarded when the leavers return. If no worker stays, a serving peer may get both
 //! (`caretaker.rs`).
 
+use crate::chain::handover;
 use std::collections::BTreeMap;
 
 use super::caretaker;
@@ -17,11 +18,10 @@ use super::contributions::Contributions;
 use super::delivery::{Delivery, MAX_DELIVERY};
 use super::peers::Peers;
 use crate::chain::statements::OpenStatement;
-use crate::chain::validators::Validators;
-use crate::chain::{signatures, subject};
 use crate::evm::EvmSignature;
 use crate::protocol::context::{Context, Outbox};
 use crate::types::*;
+use crate::wire::Body;
 
 /// In a hurried round, voters wait for the first proposer this much longer than for later ones. It may have left.
 const PROPOSER_GRACE: Micros = 2 * SECOND;
@@ -66,12 +66,13 @@ impl Leaving {
         };
         self.delivery.start_round(ctx);
         self.signatures
-            .retain(|member, signature| ctx.chain.is_awaited(&ctx.config, member, signature, ctx.scheme));
+            .retain(|member, signature| ctx.chain.statements.awaits(ctx.view(), member, signature, ctx.scheme));
     }
 
     /// Keeps a signature if the chain waits for it. Its sender may be a record ahead or behind, so others are no offence.
     pub fn on_signature(&mut self, ctx: &Context, member: PeerId, signature: EvmSignature) {
-        if !self.signatures.contains_key(&member) && ctx.chain.is_awaited(&ctx.config, &member, &signature, ctx.scheme)
+        if !self.signatures.contains_key(&member)
+            && ctx.chain.statements.awaits(ctx.view(), &member, &signature, ctx.scheme)
         {
             self.signatures.insert(member, signature);
         }
@@ -89,23 +90,29 @@ impl Leaving {
     ) {
         let (chain, config) = (&ctx.chain, &ctx.config);
         let is_alive = |id: &PeerId| peers.is_alive(ctx, ctx.now, id);
-        let is_urgent = chain.is_statement_urgent(config, is_alive);
+        let is_urgent = chain.statements.is_urgent(chain.deciders(config), is_alive);
         // A caretaker becomes a signer, and has no commits that could carry its signature.
-        let lacks_commits = ctx.is_server && chain.allows_caretaker() && !ctx.is_idle();
+        let lacks_commits = ctx.is_server && !chain.has_validators() && !ctx.is_idle();
         // Nor has a validator, while it is busy with audits.
         if (is_urgent || ctx.leaving || lacks_commits || chain.has_validators())
             && let Some(signature) = ctx.statement_signature()
         {
             self.signatures.insert(ctx.me(), *signature);
-            ctx.sign_and_send(signatures::to_message(ctx.slot(), signature), out);
+            let (slot, signature) = (ctx.slot(), *signature);
+            ctx.sign_and_send(Body::Signature(StatementSignature { slot, signature }), out);
         }
-        let is_signed = is_urgent && chain.would_accept(|id| self.signatures.contains_key(id));
+        let is_signed = is_urgent && chain.statements.would_accept(|id| self.signatures.contains_key(id));
         // One hand-over needs two records.
         let most = (config.membership.weight_window / 2).clamp(2, MAX_HURRIED);
         let may_hurry = ctx.model.is_some() && self.owed_rounds + ROUNDS_PER_HURRY <= most * ROUNDS_PER_HURRY;
         let heirs = heirs_of_votes(ctx, peers, leavers);
         let is_ready = heirs.iter().any(|heir| holds_work_of(ctx, peers, heir, leavers));
-        let is_hurried = may_hurry && (is_signed || is_ready || chain.needs_leavers(config, leavers, is_alive));
+        let is_hurried = may_hurry
+            && (is_signed
+                || is_ready
+                || chain
+                    .statements
+                    .needs_leavers(chain.deciders(config), leavers, is_alive));
         self.hurried_since = is_hurried.then(|| self.hurried_since.unwrap_or(ctx.now));
         self.delivery.update(ctx, peers, contributions, is_hurried);
         if ctx.leaving {
@@ -174,7 +181,7 @@ impl Leaving {
     pub fn must_stay(&self, ctx: &Context, peers: &Peers, leavers: &[PeerId]) -> bool {
         let (chain, config, me) = (&ctx.chain, &ctx.config, ctx.me());
 
-        let has_left = chain.has_left(&me);
+        let has_left = chain.members.has_left(&me);
         if has_left && self.bequeathed_at.is_some_and(|at| ctx.now < at + DELIVERY) {
             return true;
         }
@@ -184,33 +191,33 @@ impl Leaving {
             return true;
         }
         let can_decide = self.quorum_at.is_some_and(|at| ctx.now < at + QUORUM_GRACE) && !ctx.is_finished();
-        if !can_decide || !chain.agreed.statements.is_signer(&me) && ctx.voters.weight_of(&me) == 0 {
+        if !can_decide || !chain.statements.is_signer(&me) && ctx.voters.weight_of(&me) == 0 {
             return false;
         }
-        if Validators::exist(chain) {
+        if chain.has_validators() {
             // A removed validator stays until it has signed the statement that replaces it.
             let names_me = |open: &OpenStatement| open.next_voters.iter().any(|signer| signer.member == me);
-            let is_replaced = chain
-                .agreed
-                .statements
-                .open
-                .as_ref()
-                .is_some_and(|open| !names_me(open));
+            let is_replaced = chain.statements.open().is_some_and(|open| !names_me(open));
             let has_signed = self.signatures.contains_key(&me) || ctx.statement_signature().is_none();
-            return !(Validators::include(chain, &me) || (is_replaced && has_signed));
+            return !(chain.is_validator(&me) || (is_replaced && has_signed));
         }
         let is_alive = |id: &PeerId| peers.is_alive(ctx, ctx.now, id);
-        let is_awaited =
-            chain.has_left(&me) && chain.is_statement_urgent(config, is_alive) && chain.has_heirs(config, leavers);
-        is_awaited || chain.needs_leavers(config, leavers, is_alive) || !heirs_of_votes(ctx, peers, leavers).is_empty()
+        let is_awaited = chain.members.has_left(&me)
+            && chain.statements.is_urgent(chain.deciders(config), is_alive)
+            && handover::has_heirs(chain.deciders(config), leavers);
+        is_awaited
+            || chain
+                .statements
+                .needs_leavers(chain.deciders(config), leavers, is_alive)
+            || !heirs_of_votes(ctx, peers, leavers).is_empty()
     }
 
     /// Adds the waiting signatures to the changes of a record. A record has one change of a member at most, so the
     /// signature of a member that joins or leaves waits for the next.
-    pub fn add_signatures(&self, ctx: &Context, mut changes: Vec<Change>) -> Vec<Change> {
+    pub fn add_signatures(&self, mut changes: Vec<Change>) -> Vec<Change> {
         for (member, signature) in &self.signatures {
-            if let Err(at) = changes.binary_search_by_key(member, subject) {
-                changes.insert(at, signatures::to_change(ctx.slot(), *member, signature));
+            if let Err(at) = changes.binary_search_by_key(&Subject::Member(*member), Change::subject) {
+                changes.insert(at, Change::Signature(*member, *signature));
             }
         }
         changes
@@ -236,15 +243,21 @@ fn heirs_of_votes(ctx: &Context, peers: &Peers, leavers: &[PeerId]) -> Vec<PeerI
         .voters
         .quorum(staying.iter().map(|id| ctx.voters.weight_of(id)).sum());
     let is_alive = |id: &PeerId| peers.is_alive(ctx, ctx.now, id);
-    if is_enough || !peers.has_quorum(ctx) || chain.needs_leavers(config, leavers, is_alive) {
+    if is_enough
+        || !peers.has_quorum(ctx)
+        || chain
+            .statements
+            .needs_leavers(chain.deciders(config), leavers, is_alive)
+    {
         return Vec::new();
     }
-    let are_many = chain.has_heirs(config, leavers);
+    let are_many = handover::has_heirs(chain.deciders(config), leavers);
     staying.retain(|id| {
-        let has_worked = chain.is_established(id) || chain.trusted_tokens(id) > 0;
-        has_worked && !peers.is_server(id) && (are_many || !chain.is_stranger(id))
+        let has_worked = chain.is_established(id) || chain.members.trusted_tokens(id) > 0;
+        has_worked && !peers.is_server(id) && (are_many || !chain.members.is_stranger(id))
     });
-    let is_worker = |id: PeerId| !leavers.contains(&id) && (chain.is_established(&id) || chain.trusted_tokens(&id) > 0);
+    let is_worker =
+        |id: PeerId| !leavers.contains(&id) && (chain.is_established(&id) || chain.members.trusted_tokens(&id) > 0);
     if !chain.active().any(is_worker) {
         staying.extend(caretaker::candidate(ctx, peers, leavers));
     }

@@ -24,6 +24,7 @@
 //! because nobody can tell this from a lie. If a service manager starts the stopped process again, it finds the key in
 //! use.
 
+use crate::chain::friends::stall;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -293,7 +294,7 @@ impl Peers {
     pub fn contact_absent_peer(&mut self, ctx: &Context, out: &mut Outbox) {
         let is_absent =
             |account: &&Account| account.id != ctx.me() && !ctx.is_member(&account.id) && ctx.has_worked(&account.id);
-        let mut absent: Vec<&Account> = ctx.chain.ledger.members().filter(is_absent).collect();
+        let mut absent: Vec<&Account> = ctx.chain.ledger.accounts().filter(is_absent).collect();
         absent.sort_by_key(|account| Reverse(account.tokens));
         let turns = absent.len().clamp(1, MAX_CONTACTED);
         let turn = usize::try_from(ctx.now / SECOND).unwrap_or(0) % turns;
@@ -450,7 +451,7 @@ impl Peers {
             let votes = ctx.voters.weight_of(id) > 0;
             let has_worked = ctx.chain.ledger.get(id).is_some_and(|account| account.tokens > 0);
             (votes && is_stuck())
-                || ((votes || has_worked) && ctx.chain.is_stalled(&ctx.config))
+                || ((votes || has_worked) && stall::is_stalled(ctx.view()))
                 || (self.is_server(id) && self.older_servers(ctx, id) < MAX_SERVERS)
         };
         has_missed(id, rounds) && !is_needed()
@@ -476,7 +477,7 @@ impl Peers {
         let slot = ctx.slot();
         let may_be_evicted = |id: &PeerId| {
             let change = Change::Evict(*id);
-            ctx.chain.check_change(&ctx.config, &change, ctx.scheme).is_ok() && !self.must_stay(ctx, id)
+            ctx.rules().check_change(&change).is_ok() && !self.must_stay(ctx, id)
         };
         let weight_without_it = |id: &PeerId| -> u64 {
             let Some(index) = ctx.topology.index_of(id) else {
@@ -489,7 +490,7 @@ impl Peers {
             let voters = ctx.voters.iter().filter(|(voter, _)| misses(voter));
             voters.map(|(_, weight)| weight).sum()
         };
-        let members = ctx.chain.agreed.members.iter().map(|member| member.id);
+        let members = ctx.chain.members.all().iter().map(|member| member.id);
         let (voters, others): (Vec<PeerId>, Vec<PeerId>) = members
             .filter(may_be_evicted)
             .filter(|id| self.is_idle(ctx, id) || ctx.voters.quorum(weight_without_it(id)))
@@ -497,10 +498,7 @@ impl Peers {
         // The only voter stays even if it cannot train, since nobody else could decide a record.
         match voters.first().filter(|_| ctx.voters.len() > 1) {
             Some(voter) => vec![*voter],
-            None => others
-                .into_iter()
-                .take(ctx.chain.limits(&ctx.config).changes / 2)
-                .collect(),
+            None => others.into_iter().take(ctx.view().max_changes() / 2).collect(),
         }
     }
 

@@ -12,14 +12,15 @@
 //! - A peer that sees the second vote signs the evidence and sends it once. Others pass it on once, and repeat it each
 //!   second until a record has it. One piece for each culprit is kept, so the pool stays small.
 
+use crate::chain::admission;
+use crate::chain::audits::Audits;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use crate::chain::audits;
 use crate::chain::members::MemberStatus;
 use crate::chain::rules::MAX_EVIDENCE;
 use crate::chain::statements::signing_address;
-use crate::chain::validators::Validators;
-use crate::chain::{audits, guests, subject};
 use crate::config::NO_PAYOUT_ADDRESS;
 use crate::pass::Guest;
 use crate::protocol::context::{Context, Outbox};
@@ -55,7 +56,7 @@ fn is_settled(ctx: &Context, culprit: &PeerId, evidence: &Evidence) -> bool {
 }
 
 fn is_early(ctx: &Context, signed: &SignedVerdict) -> bool {
-    ctx.chain.must_be_withheld(&ctx.config.verification, &signed.verdict)
+    Audits::must_be_withheld(ctx.view(), &signed.verdict)
 }
 
 impl Pool {
@@ -73,10 +74,11 @@ impl Pool {
     pub fn start_round(&mut self, ctx: &Context) {
         let (chain, scheme) = (&ctx.chain, ctx.scheme);
         self.requests
-            .retain(|_, change| chain.check_change(&ctx.config, change, scheme).is_ok());
-        self.verdicts.retain(|_, verdict| chain.awaits_verdict(verdict));
+            .retain(|_, change| chain.rules(&ctx.config, scheme).check_change(change).is_ok());
+        self.verdicts
+            .retain(|_, verdict| chain.audits.awaits(chain.view(&ctx.config), verdict));
         self.evidence
-            .retain(|_, evidence| chain.check_evidence(evidence, scheme).is_ok());
+            .retain(|_, evidence| chain.rules(&ctx.config, scheme).check_evidence(evidence).is_ok());
     }
 
     /// Whether this peer wants to be a member, or to remain one.
@@ -110,6 +112,7 @@ impl Pool {
             vrf_key: ctx.vrf.public(),
             signer: signing_address(&ctx.keys),
             payout_address,
+            guest: None,
         })
     }
 
@@ -131,11 +134,12 @@ impl Pool {
             return;
         }
         let Some(join) = self.own_request(ctx) else { return };
-        let is_wanted = |guest: &&Guest| ctx.chain.wants_pass(&ctx.config, &ctx.me(), &guest.pass);
-        let guest = self.guest.iter().filter(is_wanted);
+        let is_wanted = |guest: &Guest| ctx.chain.guests.wants_pass(ctx.view(), &ctx.me(), &guest.pass);
+
         if is_outside {
-            ctx.sign_and_send(Body::Join(guest.cloned().fold(join, guests::with_pass)), out);
-        } else if ctx.chain.is_renewal(&join, &ctx.me()) {
+            let guest = self.guest.clone().filter(is_wanted).map(Box::new);
+            ctx.sign_and_send(Body::Join(Join { guest, ..join }), out);
+        } else if admission::is_renewal(ctx.view(), &join, &ctx.me()) {
             // This peer may be the only proposer.
             let request = ctx.sign_and_send(Body::Join(join), out);
             self.on_request(ctx, request, out);
@@ -146,13 +150,13 @@ impl Pool {
     pub fn on_request(&mut self, ctx: &Context, message: Signed, out: &mut Outbox) {
         let id = message.signer;
         let change = match message.body.clone() {
-            Body::Join(join) => Change::Join(join, id, message.signature),
+            Body::Join(join) => Change::Join(Box::new(join), id, message.signature),
             Body::Leave(leave) => Change::Leave(leave, id, message.signature),
             _ => return,
         };
         // Peers repeat their requests, so this one may already be granted or have expired. That is no fault of its
         // sender, so it is dropped without a report.
-        if ctx.chain.check_change(&ctx.config, &change, ctx.scheme).is_err() {
+        if ctx.rules().check_change(&change).is_err() {
             return;
         }
         let is_new = !self.requests.contains_key(&id);
@@ -186,7 +190,7 @@ impl Pool {
     /// The members whose requests to leave wait for a record.
     pub fn leavers(&self) -> Vec<PeerId> {
         let leaves = self.requests.values().filter(|one| matches!(one, Change::Leave(..)));
-        leaves.map(subject).collect()
+        leaves.filter_map(Change::member).collect()
     }
 
     /// Keeps a verdict that the chain awaits. Refuses a verdict if its auditor was not selected.
@@ -203,13 +207,13 @@ impl Pool {
         // A verdict that comes too early is kept: its auditor is leaving, or is a record ahead.
         // The few validators have one verdict for each claim, and a lying one must not use up the room of the others.
         let is_full = || {
-            !Validators::exist(&ctx.chain)
-                && self.verdicts.len() >= MAX_WAITING.max(4 * ctx.chain.limits(&ctx.config).verdicts)
+            !ctx.chain.has_validators()
+                && self.verdicts.len() >= MAX_WAITING.max(4 * ctx.chain.audits.max_verdicts(ctx.view()))
         };
-        if self.verdicts.contains_key(&key) || is_full() || !ctx.chain.awaits_verdict(&signed) {
+        if self.verdicts.contains_key(&key) || is_full() || !ctx.chain.audits.awaits(ctx.view(), &signed) {
             return;
         }
-        match ctx.chain.check_audit(&ctx.config, &signed, ctx.scheme) {
+        match ctx.rules().check_audit(&signed) {
             Ok(()) => {
                 self.verdicts.insert(key, signed);
                 ctx.relay(message, out);
@@ -233,7 +237,7 @@ impl Pool {
         if self.evidence.contains_key(&culprit) || self.evidence.len() >= MAX_WAITING {
             return;
         }
-        match ctx.chain.check_evidence(evidence, ctx.scheme) {
+        match ctx.rules().check_evidence(evidence) {
             Ok(()) => {
                 self.evidence.insert(culprit, evidence.clone());
                 out.push(Effect::Broadcast(message));
@@ -279,21 +283,26 @@ impl Pool {
         // A request for another address protects nobody from eviction.
         let (leavers, requested) = (self.leavers(), self.requests.values());
         let evicted: Vec<PeerId> = evicted.into_iter().filter(|id| !leavers.contains(id)).collect();
-        let requested = requested.filter(|one| !evicted.contains(&subject(one))).cloned();
+        let requested = requested
+            .filter(|one| !one.member().is_some_and(|id| evicted.contains(&id)))
+            .cloned();
         let mut changes: Vec<Change> = requested.chain(evicted.iter().copied().map(Change::Evict)).collect();
-        ctx.chain.keep_seated(&ctx.config, &mut changes);
-        let most = ctx.chain.limits(&ctx.config).changes;
+        ctx.chain.guests.keep_seated(ctx.view(), &mut changes);
+        let most = ctx.view().max_changes();
         if changes.len() > most {
             let (secret, record) = (ctx.keys.secret(), ctx.chain.agreed.record.0);
             changes.sort_by_cached_key(|change| match change {
                 Change::Evict(_) => (0, Hash([0; 32])),
                 Change::Leave(..) => (1, Hash([0; 32])),
                 Change::Join(_, id, _) if ctx.has_worked(id) && !ctx.is_member(id) => (2, Hash([0; 32])),
-                Change::Join(_, id, _) => (3, Hash::of(&[secret, record, id.0].concat())),
+                other => (
+                    3,
+                    Hash::of(&[secret, record, other.member().unwrap_or_default().0].concat()),
+                ),
             });
             changes.truncate(most);
         }
-        changes.sort_by_key(subject);
+        changes.sort_by_key(Change::subject);
         changes
     }
 
@@ -302,8 +311,8 @@ impl Pool {
     pub fn verdicts(&self, ctx: &Context) -> Vec<SignedVerdict> {
         let mut verdicts: Vec<&SignedVerdict> = self.verdicts.values().filter(|one| !is_early(ctx, one)).collect();
         // The sort is stable: within each kind, verdicts stay sorted by key.
-        ctx.chain.sort_by_urgency(&mut verdicts);
-        let mut verdicts = ctx.chain.verdicts_within(ctx.chain.limits(&ctx.config), verdicts);
+        Audits::sort_by_urgency(ctx.view(), &mut verdicts);
+        let mut verdicts = ctx.chain.audits.fitting(ctx.view(), verdicts);
         verdicts.sort_by_key(|signed| audits::key(signed));
         verdicts.into_iter().cloned().collect()
     }

@@ -203,7 +203,7 @@ impl Proposals {
             arrived: ctx.now,
             hash,
             sums: record.sums().iter().map(SignedSum::to_contribution).collect(),
-            applications: record.applications(),
+            applications: record.applications().unwrap_or_default(),
             record,
             objection: objection.clone(),
         });
@@ -369,6 +369,6 @@ fn objection(ctx: &Context, peers: &Peers, view: View, record: &Record) -> Optio
 fn is_rushed(ctx: &Context, record: &Record) -> bool {
     let is_named = |id: &PeerId| record.contributions.binary_search_by_key(id, |one| one.member).is_ok();
     let working = ctx.assignment.members.iter().map(|(id, _)| id);
-    let omitted = working.filter(|id| !is_named(id) && ctx.chain.is_steady(id));
+    let omitted = working.filter(|id| !is_named(id) && ctx.chain.members.is_steady(id, ctx.chain.agreed.round));
     ctx.voters.honest(omitted.map(|id| ctx.voters.weight_of(id)).sum())
 }

@@ -11,7 +11,6 @@
 use super::contributions::CHANCES;
 use super::peers::Peers;
 use crate::chain::sums::seats::SUMMERS;
-use crate::chain::validators::Validators;
 use crate::protocol::context::Context;
 use crate::types::*;
 
@@ -24,10 +23,10 @@ const HOME_LINE_MBIT: f64 = 20.0;
 /// Members pass the last record's update on to each other, so each uploads it about once. Then a member sends its own contribution to
 /// the summers, or to as many validators. Every blob counts with the largest size that the run allows, because a cheat can declare less.
 pub(in crate::protocol) fn exchange_time(ctx: &Context) -> Micros {
-    if !Validators::exist(&ctx.chain) {
+    if !ctx.chain.has_validators() {
         return 0;
     }
-    let (charter, round) = (ctx.chain.charter(), ctx.chain.agreed.round);
+    let (charter, round) = (&ctx.chain.charter, ctx.chain.agreed.round);
     let blobs = ctx
         .history
         .get(&round)
@@ -43,10 +42,10 @@ pub(in crate::protocol) fn exchange_time(ctx: &Context) -> Micros {
 
 /// Whether a round waits for this member until its deadline, if the member is alive and has batches.
 pub(in crate::protocol) fn is_awaited(ctx: &Context, id: &PeerId) -> bool {
-    if !Validators::exist(&ctx.chain) {
-        return ctx.chain.is_steady(id);
+    if !ctx.chain.has_validators() {
+        return ctx.chain.members.is_steady(id, ctx.chain.agreed.round);
     }
-    Validators::include(&ctx.chain, id) || ctx.chain.member(id).is_some_and(|one| one.missed_rounds < CHANCES)
+    ctx.chain.is_validator(id) || ctx.chain.member(id).is_some_and(|one| one.missed_rounds < CHANCES)
 }
 
 /// The awaited members that are alive, and not `is_done`.
@@ -64,14 +63,14 @@ fn missing<'a>(
 /// Whether a record leaves out a member for which an honest proposer would wait.
 pub(in crate::protocol) fn are_left_out(ctx: &Context, peers: &Peers, record: &Record) -> bool {
     let is_named = |id: &PeerId| record.contributions.binary_search_by_key(id, |one| one.member).is_ok();
-    Validators::exist(&ctx.chain) && missing(ctx, peers, is_named).next().is_some()
+    ctx.chain.has_validators() && missing(ctx, peers, is_named).next().is_some()
 }
 
 /// Whether the deadline should move, because members with more than a third of the batches have not delivered in `train_secs`.
 pub(in crate::protocol) fn are_late(ctx: &Context, peers: &Peers, has_delivered: impl Fn(&PeerId) -> bool) -> bool {
     let timing = &ctx.settings.timing;
     let overtime = micros(timing.train_secs)..exchange_time(ctx) + MOST * micros(timing.collect_secs);
-    if !Validators::exist(&ctx.chain) || ctx.is_idle() || !overtime.contains(&ctx.now.saturating_sub(ctx.round_began)) {
+    if !ctx.chain.has_validators() || ctx.is_idle() || !overtime.contains(&ctx.now.saturating_sub(ctx.round_began)) {
         return false;
     }
     let quota = |id: &PeerId| ctx.assignment.quota(id);

@@ -1,5 +1,6 @@
 //! The fellows' opinions on the sums of the round in progress, and this peer's checks as a fellow (R43).
 
+use crate::chain::slices;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -92,10 +93,7 @@ impl Opinions {
         {
             return;
         }
-        let commits = ctx
-            .chain
-            .listed(&signed.sum)
-            .map(|id| contributions.commit_of(&id).cloned());
+        let commits = slices::listed(&ctx.chain.members, &signed.sum).map(|id| contributions.commit_of(&id).cloned());
         let Some(commits) = commits.collect() else { return };
         let check = Check {
             before: ctx.chain.clone(),

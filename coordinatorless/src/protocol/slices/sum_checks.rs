@@ -1,11 +1,13 @@
 //! The counted sums that this peer computes again (R37): those of its own seats, a private sample, and the disputed ones.
 
+use crate::chain::slices;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::jobs::{Check, Job};
 use crate::chain::sums::countersignatures::Opinion;
-use crate::chain::sums::sum_audits::{Report, SumAudits};
+use crate::chain::sums::sum_audits::Report;
+
 use crate::protocol::context::{Context, Outbox};
 use crate::types::*;
 
@@ -31,17 +33,18 @@ pub(in crate::protocol) struct SumChecks {
 
 impl SumChecks {
     /// Follows the audits that are open after the last record.
-    pub fn start_round(&mut self, ctx: &Context, audits: &SumAudits) {
-        let is_recent = |slot: &Slot| audits.rounds.iter().any(|round| round.slot == *slot);
+    pub fn start_round(&mut self, ctx: &Context) {
+        let is_recent = |slot: &Slot| ctx.chain.sums.rounds().iter().any(|round| round.slot == *slot);
         self.drawn.retain(is_recent);
         self.checks.retain(|(slot, slice), own| {
-            let is_open = audits.dispute(*slot, *slice).is_some() || audits.accusable(*slot, *slice).is_some();
+            let is_open =
+                ctx.chain.sums.dispute(*slot, *slice).is_some() || ctx.chain.sums.accusable(*slot, *slice).is_some();
             is_open || (is_recent(slot) && own.finding.is_some())
         });
         if ctx.voters.weight_of(&ctx.me()) == 0 {
             return;
         }
-        for round in &audits.rounds {
+        for round in ctx.chain.sums.rounds() {
             let before = ctx.history.get(&round.slot.round);
             if let Some((before, _)) = before.filter(|_| self.drawn.insert(round.slot)) {
                 let seats = before.summers(&ctx.config);
@@ -52,7 +55,7 @@ impl SumChecks {
                 }
             }
         }
-        for open in &audits.disputes {
+        for open in ctx.chain.sums.disputes() {
             self.add(ctx, open.slot, open.slice, &open.votes);
         }
     }
@@ -65,8 +68,7 @@ impl SumChecks {
         let holders = holders.map(|(id, _)| *id).take(MAX_PROVIDERS);
         let summers = before.summers(&ctx.config).of(signed.slice()).to_vec();
         let rounds = ctx.config.verification.verdict_rounds;
-        let commits = before
-            .listed(&signed.sum)
+        let commits = slices::listed(&before.members, &signed.sum)
             .filter_map(|id| decided.record.commit_of(&id).cloned())
             .collect();
         let job = Arc::new(Check {
@@ -112,27 +114,27 @@ impl SumChecks {
     }
 
     /// All that this peer could report, whether a record awaits it or not.
-    pub fn reports<'a>(&'a self, ctx: &'a Context, audits: &'a SumAudits) -> impl Iterator<Item = Report> {
+    pub fn reports<'a>(&'a self, ctx: &'a Context) -> impl Iterator<Item = Report> {
         self.checks.iter().flat_map(move |(&(slot, slice), own)| {
-            let finding = own.finding(ctx, audits);
+            let finding = own.finding(ctx);
             let verdict = finding.map(|finding| Report::Verdict { slot, slice, finding });
             verdict.into_iter().chain(own.doubles.iter().cloned())
         })
     }
 
     /// Whether a check has nothing to report yet.
-    pub fn is_busy(&self, ctx: &Context, audits: &SumAudits) -> bool {
-        self.checks.values().any(|own| own.finding(ctx, audits).is_none())
+    pub fn is_busy(&self, ctx: &Context) -> bool {
+        self.checks.values().any(|own| own.finding(ctx).is_none())
     }
 }
 
 impl OwnCheck {
     /// Inputs count as missing when half of the time for a report is over, and after `fetch_secs` at least. The check goes on,
     /// and may still find a result.
-    fn finding(&self, ctx: &Context, audits: &SumAudits) -> Option<Finding> {
+    fn finding(&self, ctx: &Context) -> Option<Finding> {
         let sum = &self.job.signed.sum;
         let half = ctx.config.verification.verdict_rounds / 2;
-        let (since, rounds) = match audits.dispute(sum.slot, sum.slice) {
+        let (since, rounds) = match ctx.chain.sums.dispute(sum.slot, sum.slice) {
             Some(open) => (open.since, half),
             None => (sum.slot.round, half.min(PATIENCE)),
         };

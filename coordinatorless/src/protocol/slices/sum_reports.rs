@@ -2,10 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::chain::border::reports_entry;
-use crate::chain::sums::sum_audits::{
-    MAX_ACCUSATIONS, MAX_REPORTS, MAX_UNPROVEN, Matter, Report, SignedReport, SumAudits,
-};
+use crate::chain::sums::sum_audits::{MAX_ACCUSATIONS, MAX_REPORTS, MAX_UNPROVEN, Matter, Report, SignedReport};
 use crate::protocol::context::{Context, Outbox};
 use crate::protocol::event::Effect;
 use crate::types::*;
@@ -28,8 +25,6 @@ enum Sort {
 
 #[derive(Default)]
 pub(in crate::protocol) struct SumReports {
-    /// The open audits after the last record.
-    pub audits: SumAudits,
     /// By voter first, so that each voter's share is quickly counted.
     waiting: BTreeMap<(PeerId, Matter), SignedReport>,
 }
@@ -37,25 +32,24 @@ pub(in crate::protocol) struct SumReports {
 impl SumReports {
     /// Drops the reports that no record awaits any more.
     pub fn start_round(&mut self, ctx: &Context) {
-        self.audits = ctx.chain.sum_audits();
         let mut waiting = std::mem::take(&mut self.waiting);
-        waiting.retain(|_, one| self.is_useful(ctx, &one.voter, &one.report));
+        waiting.retain(|_, one| Self::is_useful(ctx, &one.voter, &one.report));
         self.waiting = waiting;
     }
 
     /// Whether a record awaits a report. One dispute over missing inputs is enough for a summer, and the few places go to others.
-    fn is_useful(&self, ctx: &Context, voter: &PeerId, report: &Report) -> bool {
+    fn is_useful(ctx: &Context, voter: &PeerId, report: &Report) -> bool {
         let is_repeated = || {
-            let summer = self.audits.accused_by(report).filter(|_| !report.is_mismatch());
-            summer.is_some_and(|id| self.audits.disputes.iter().any(|open| open.summer == id))
+            let summer = ctx.chain.sums.accused_by(report).filter(|_| !report.is_mismatch());
+            summer.is_some_and(|id| ctx.chain.sums.disputes().iter().any(|open| open.summer == id))
         };
-        self.audits.awaits(&ctx.chain, voter, report) && !(is_repeated())
+        ctx.chain.sums.awaits(ctx.view(), voter, report) && !(is_repeated())
     }
 
-    fn sort(&self, report: &Report) -> Sort {
+    fn sort(ctx: &Context, report: &Report) -> Sort {
         match report {
             Report::Double(_) => Sort::Double,
-            _ if self.audits.accused_by(report).is_none() => Sort::Vote,
+            _ if ctx.chain.sums.accused_by(report).is_none() => Sort::Vote,
             _ if report.is_mismatch() => Sort::Mismatch,
             Report::Verdict { .. } => Sort::Unproven,
         }
@@ -65,13 +59,13 @@ impl SumReports {
     fn wants(&self, ctx: &Context, voter: PeerId, report: &Report) -> bool {
         let own = self.waiting.range((voter, (Slot::default(), Ok(0)))..);
         let own = own.take_while(|((id, _), _)| *id == voter);
-        let alike = own.filter(|(_, one)| self.sort(&one.report) == self.sort(report));
+        let alike = own.filter(|(_, one)| Self::sort(ctx, &one.report) == Self::sort(ctx, report));
         let has_room = match self.waiting.get(&(voter, report.matter())).map(|known| &known.report) {
             Some(known @ Report::Verdict { finding, .. }) => *finding == Finding::NotOpened && known != report,
             Some(Report::Double(_)) => false,
             None => alike.count() < MAX_WAITING,
         };
-        has_room && self.is_useful(ctx, &voter, report)
+        has_room && Self::is_useful(ctx, &voter, report)
     }
 
     pub fn on_report(&mut self, ctx: &Context, signed: SignedReport, out: &mut Outbox) {
@@ -106,7 +100,11 @@ impl SumReports {
 
     /// Returns the entry with the reports for the next record.
     pub fn entry(&self, ctx: &Context) -> Option<Change> {
-        let of_sort = |sort: Sort| self.waiting.values().filter(move |one| self.sort(&one.report) == sort);
+        let of_sort = |sort: Sort| {
+            self.waiting
+                .values()
+                .filter(move |one| Self::sort(ctx, &one.report) == sort)
+        };
         let mut members = BTreeSet::new();
         let doubles = of_sort(Sort::Double).filter(|one| members.insert(one.report.matter()));
         let mut reports: Vec<&SignedReport> = doubles.take(MAX_DOUBLES).collect();
@@ -118,7 +116,7 @@ impl SumReports {
         ] {
             let mut accusations: Vec<&SignedReport> = of_sort(sort).collect();
             accusations.sort_by_cached_key(|one| place(ctx, one));
-            accusations.retain(|one| accused.insert(self.audits.accused_by(&one.report)));
+            accusations.retain(|one| accused.insert(ctx.chain.sums.accused_by(&one.report)));
             reports.extend(accusations.into_iter().take(most));
         }
         reports.extend(self.seconded(ctx, &reports));
@@ -127,7 +125,7 @@ impl SumReports {
         reports.extend(votes);
         reports.truncate(MAX_REPORTS);
         reports.sort_by_key(|one| one.key());
-        reports_entry(ctx.slot().run, &reports.into_iter().cloned().collect())
+        (!reports.is_empty()).then(|| Change::Reports(reports.into_iter().cloned().collect()))
     }
 
     /// Returns accusations of missing inputs for the disputes that the `chosen` reports leave room for. Such an accusation is free,
@@ -135,18 +133,23 @@ impl SumReports {
     fn seconded(&self, ctx: &Context, chosen: &[&SignedReport]) -> Vec<&SignedReport> {
         let mut accused: BTreeSet<PeerId> = chosen
             .iter()
-            .filter_map(|one| self.audits.accused_by(&one.report))
+            .filter_map(|one| ctx.chain.sums.accused_by(&one.report))
             .collect();
         let room = MAX_ACCUSATIONS.saturating_sub(accused.len());
         let mut matters = BTreeSet::new();
         let unproven = self
             .waiting
             .values()
-            .filter(|one| self.sort(&one.report) == Sort::Unproven);
+            .filter(|one| Self::sort(ctx, &one.report) == Sort::Unproven);
         let second = unproven.filter(|one| is_fellow(ctx, one) && !matters.insert(one.report.matter()));
         let mut second: Vec<&SignedReport> = second.collect();
         second.sort_by_key(|one| one.report.matter());
-        second.retain(|one| self.audits.accused_by(&one.report).is_some_and(|id| accused.insert(id)));
+        second.retain(|one| {
+            ctx.chain
+                .sums
+                .accused_by(&one.report)
+                .is_some_and(|id| accused.insert(id))
+        });
         second.truncate(room);
         second
     }

@@ -96,7 +96,7 @@ impl Summing {
             (members, weight) = (members + 1, weight + ctx.voters.weight_of(&one.member));
             bytes = bytes.saturating_add(one.commit.len);
         }
-        let are_many = !ctx.chain.agreed.has_probation && 3 * members > ctx.assignment.members.len();
+        let are_many = !ctx.chain.members.has_probation() && 3 * members > ctx.assignment.members.len();
         (are_many || ctx.voters.honest(weight)).then(|| bytes / ctx.seats.slices() as u64 * self.seats.len() as u64)
     }
 

@@ -9,6 +9,8 @@
 //! Every peer computes the turns from what it hears. A voter waits for the turn of each sum that a record counts, so a lying
 //! proposer cannot prefer the early sums of its accomplices.
 
+use crate::chain::slices;
+use crate::chain::sums::countersignatures;
 use std::collections::BTreeMap;
 
 use super::opinions::Opinions;
@@ -61,7 +63,7 @@ impl Sums {
         if is_known || signed.sum.slot != ctx.slot() {
             return false;
         }
-        let rank = match ctx.chain.check_sum(&ctx.config, &ctx.seats, &signed) {
+        let rank = match slices::check_sum(ctx.view(), &ctx.seats, &signed) {
             Ok(rank) => rank,
             Err(why) => {
                 out.reject(signed.summer, "sum", why);
@@ -71,7 +73,7 @@ impl Sums {
         ctx.tell_clients(&signed.to_message(), out);
         let announced = Announced {
             blob: signed.to_contribution(),
-            needs_countersignature: ctx.chain.needs_countersignature(&ctx.seats, &signed),
+            needs_countersignature: countersignatures::is_needed(ctx.view(), &ctx.seats, &signed),
             signed,
             arrived: ctx.now,
             usable_since: None,
@@ -148,7 +150,7 @@ impl Sums {
     pub fn countersignatures(&self, ctx: &Context, sums: &[SignedSum]) -> Vec<Countersignature> {
         let needing = sums
             .iter()
-            .filter(|one| ctx.chain.needs_countersignature(&ctx.seats, one));
+            .filter(|one| countersignatures::is_needed(ctx.view(), &ctx.seats, one));
         needing
             .filter_map(|one| self.opinions.countersignature(ctx, one))
             .collect()
@@ -172,7 +174,7 @@ impl Sums {
     /// Chooses for each slice the first sum that lists enough of the work.
     fn choose(&mut self, ctx: &Context, contributions: &Contributions) {
         let usable = self.announced.iter().filter(|(_, one)| one.usable_since.is_some());
-        let tokens = Tokens::of(&ctx.chain, |id| contributions.commit_of(id));
+        let tokens = Tokens::of(&ctx.chain.members, |id| contributions.commit_of(id));
         let is_wide = tokens.is_wide_among(usable.clone().map(|(_, one)| &one.signed.sum));
         self.chosen.clear();
         for ((slice, rank), _) in usable.filter(|(_, one)| is_wide(&one.signed.sum)) {

@@ -4,9 +4,9 @@
 
 use std::sync::Arc;
 
+use crate::chain::ChainState;
 use crate::chain::branches::{branch_base, branch_number};
 use crate::chain::forks::{Fork, Standing};
-use crate::chain::{ChainState, subject};
 use crate::notice::{Missed, Notice};
 use crate::protocol::branches::other_branches::Choice;
 use crate::protocol::branches::regroup::Regrouping;
@@ -41,7 +41,7 @@ impl State {
         ctx.seats = ctx.chain.summers(&ctx.config);
         ctx.round_began = ctx.now;
         // A member sends all sums once on average, and its own pieces take less.
-        let slicing = ctx.chain.slicing(&ctx.config);
+        let slicing = ctx.view().slicing();
         let bytes = slicing.map_or(0, |slicing| 2 * slicing.count as u64 * slicing.sum_bytes);
         let deadline = Deadline::new(&ctx.settings.timing, ctx.now).expecting(bytes);
         ctx.deadline = deadline.delayed(workers::exchange_time(ctx));
@@ -105,8 +105,10 @@ impl State {
         self.timing = self.measure(record);
         // The last member keeps its votes, although the record has its request.
         let leaves = record.changes.iter().filter(|one| matches!(one, Change::Leave(..)));
-        self.absence
-            .on_leavers(&self.ctx, leaves.map(subject).filter(|id| next.is_active(id)));
+        self.absence.on_leavers(
+            &self.ctx,
+            leaves.filter_map(Change::member).filter(|id| next.is_active(id)),
+        );
         self.out.push(Effect::Store {
             decided: decided.clone(),
             state: next.clone(),

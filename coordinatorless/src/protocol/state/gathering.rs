@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::chain::ChainState;
-use crate::chain::border::roster_message;
 use crate::chain::roster::Roster;
+use crate::protocol::context::Context;
 use crate::protocol::event::Effect;
 use crate::protocol::{State, wal};
+use crate::types::admission::RosterMessage;
 use crate::types::*;
+use crate::wire::{Body, Signed};
 
 /// The most peers to which the founder sends its roster again in a second.
 const REPEATED: usize = 8;
@@ -33,7 +34,7 @@ impl Gathering {
 impl State {
     /// Lets a founder wait for [`Input::Gathered`](crate::protocol::step::Input), unless it has begun round 1 already.
     pub(crate) fn waiting(mut self, waits: bool) -> Self {
-        let has_begun = self.ctx.chain.is_gathered() || self.proposals.has_log();
+        let has_begun = self.ctx.chain.agreed.is_gathered() || self.proposals.has_log();
         self.ctx.is_waiting = waits && self.is_gatherer() && !has_begun;
         self
     }
@@ -43,7 +44,7 @@ impl State {
     }
 
     fn is_gatherer(&self) -> bool {
-        self.ctx.chain.gatherer(&self.ctx.config) == Some(self.ctx.me())
+        self.ctx.view().gatherer() == Some(self.ctx.me())
     }
 
     /// Ends the founder's wait. `requests` are those of the ready peers.
@@ -51,8 +52,8 @@ impl State {
         if !std::mem::take(&mut self.ctx.is_waiting) {
             return;
         }
-        let roster = self.ctx.chain.roster(&self.ctx.config, &self.ctx.keys, requests);
-        let message = self.ctx.keys.sign(&roster_message(self.ctx.slot().run, &roster));
+        let roster = Roster::new(&self.ctx.chain, &self.ctx.config, &self.ctx.keys, requests);
+        let message = signed(&self.ctx, &roster);
         self.out.push(Effect::Persist(wal::roster(&roster)));
         self.out.push(Effect::Broadcast(message));
         // These requests may be hours old. Living peers repeat theirs.
@@ -63,10 +64,10 @@ impl State {
     /// Begins round 1 again with the members of a roster, if the founder itself has delivered it.
     pub(in crate::protocol) fn on_roster(&mut self, from: PeerId, roster: Roster) {
         let ctx = &mut self.ctx;
-        if ctx.chain.gatherer(&ctx.config) != Some(from) || self.gathering.roster.as_ref() == Some(&roster) {
+        if ctx.view().gatherer() != Some(from) || self.gathering.roster.as_ref() == Some(&roster) {
             return;
         }
-        ctx.chain = match ChainState::gathered(ctx.slot().run, &ctx.config, &roster, ctx.scheme) {
+        ctx.chain = match roster.start(ctx.slot().run, &ctx.config, ctx.scheme) {
             Ok(gathered) => Arc::new(gathered),
             Err(violation) => return self.out.reject(from, "roster", violation.to_string()),
         };
@@ -82,7 +83,7 @@ impl State {
     pub(in crate::protocol) fn has_other_roster(&mut self, from: PeerId, heartbeat: &Heartbeat) -> bool {
         let chain = &self.ctx.chain;
         let differs = heartbeat.tip_round == Round(0) && heartbeat.tip != chain.agreed.record;
-        let differs = differs && chain.gatherer(&self.ctx.config).is_some();
+        let differs = differs && chain.view(&self.ctx.config).gatherer().is_some();
         if differs && self.is_gatherer() && self.gathering.lacking.len() < REPEATED {
             self.gathering.lacking.insert(from);
         }
@@ -92,9 +93,14 @@ impl State {
     pub(in crate::protocol) fn repeat_roster(&mut self) {
         let lacking = std::mem::take(&mut self.gathering.lacking);
         if let Some(roster) = self.gathering.roster.as_ref().filter(|_| !lacking.is_empty()) {
-            let message = self.ctx.keys.sign(&roster_message(self.ctx.slot().run, roster));
+            let message = signed(&self.ctx, roster);
             let to = lacking.into_iter().collect();
             self.out.push(Effect::Multicast { to, message });
         }
     }
+}
+
+fn signed(ctx: &Context, roster: &Roster) -> Signed {
+    let (run, roster) = (ctx.slot().run, roster.clone());
+    ctx.keys.sign(&Body::Roster(RosterMessage { run, roster }))
 }

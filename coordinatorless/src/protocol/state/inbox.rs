@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::chain::border::Message;
 use crate::protocol::State;
 use crate::protocol::checks::speed_tests::NewClaim;
 use crate::protocol::step::Heard;
+use crate::types::admission::SignedApplication;
+use crate::types::steering::Amendment;
+use crate::types::sums::{SignedReport, SignedSum};
 use crate::types::*;
 use crate::wire::{Body, Signed};
 
@@ -19,29 +21,22 @@ impl State {
     /// Takes an amendment or a ballot from this peer's user, and sends it to the others for as long as the amendment is
     /// open. Does nothing if this peer has the message already, or if it is of no use now.
     pub(in crate::protocol) fn on_submitted(&mut self, signed: &Signed) {
-        let (ctx, out) = (&self.ctx, &mut self.out);
-        if signed.body.slot().run == ctx.chain.agreed.run && signed.verify(ctx.scheme).is_ok() {
-            match Message::read(signed) {
-                Ok(Message::Amendment(amendment)) => self.amendments.on_amendment(ctx, signed, amendment, true, out),
-                Ok(Message::Ballot(ballot)) => self.amendments.on_ballot(ctx, signed, ballot, true, out),
-                _ => {}
-            }
+        if signed.body.slot().run == self.ctx.chain.agreed.run && signed.verify(self.ctx.scheme).is_ok() {
+            self.on_steering(signed, true);
         }
     }
 
     /// Takes a message whose signature was verified.
     pub(in crate::protocol) fn on_message(&mut self, from: PeerId, signed: &Arc<Signed>) {
-        let (signer, slot) = (signed.signer, signed.body.slot());
-        let message = match Message::read(signed) {
-            Ok(message) => message,
-            Err(error) => return self.out.reject(signer, "message", error.to_string()),
-        };
-        if let Message::Join(join) = message {
+        let (signer, signature, slot) = (signed.signer, signed.signature, signed.body.slot());
+        if let Body::Join(join) = &signed.body {
             self.out
                 .pass_up(Heard::Joiner(signed.clone(), join.clone(), from == signer));
         }
-        match message {
-            Message::Name(version, text) => self.out.pass_up(Heard::Name(signed.clone(), version, text)),
+        match &signed.body {
+            Body::Name(claim) => self
+                .out
+                .pass_up(Heard::Name(signed.clone(), claim.version, claim.name.clone())),
             _ if signer == self.ctx.me() => self.on_own_message(signed),
             _ if slot.run != self.ctx.chain.agreed.run => {
                 self.out.reject(signer, signed.body.name(), "for another run")
@@ -50,44 +45,70 @@ impl State {
                 let reason = format!("expected a view up to {MAX_VIEW}, found {}", slot.view);
                 self.out.reject(signer, signed.body.name(), reason);
             }
-            // The signer is on another history, or in another round.
-            Message::Sum(one) if signed.body != one.sum.body() => {}
-            Message::Opinion(one) if signed.body != one.body() => {}
-            Message::Report(one) if signed.body != one.report.body() => {}
             // These may come from stewards and former members, so each part checks the signer itself.
-            Message::Amendment(one) => self
-                .amendments
-                .on_amendment(&self.ctx, signed, one, false, &mut self.out),
-            Message::Ballot(one) => self.amendments.on_ballot(&self.ctx, signed, one, false, &mut self.out),
-            Message::Signature(signature) => self.leaving.on_signature(&self.ctx, signer, signature),
-            Message::Report(report) => self.sum_reports.on_report(&self.ctx, report, &mut self.out),
-            Message::Application(one) if one.application.is_request() => {
-                self.test_requests.on_request(&self.ctx, &one, &mut self.out);
+            Body::Amendment(_) | Body::Ballot(_) => self.on_steering(signed, false),
+            Body::Signature(one) => self.leaving.on_signature(&self.ctx, signer, one.signature),
+            Body::Report(report) => {
+                let report = SignedReport {
+                    voter: signer,
+                    report: report.clone(),
+                    signature,
+                };
+                self.sum_reports.on_report(&self.ctx, report, &mut self.out);
             }
-            Message::Application(one) => self.entry_test.on_application(&self.ctx, from, *one),
-            Message::Request(slot, record) if from == signer => {
-                self.proposals.on_request(&self.ctx, signer, (slot, record))
+            Body::Application(application) => {
+                let one = SignedApplication {
+                    applicant: signer,
+                    application: *application.clone(),
+                    signature,
+                };
+                match application.is_request() {
+                    true => self.test_requests.on_request(&self.ctx, &one, &mut self.out),
+                    false => self.entry_test.on_application(&self.ctx, from, one),
+                }
             }
-            Message::Sum(sum) if self.ctx.is_member(&signer) => {
-                self.on_sum(sum);
+            Body::Request(request) if from == signer => {
+                self.proposals
+                    .on_request(&self.ctx, signer, (request.slot, request.record))
+            }
+            Body::Sum(sum) if self.ctx.is_member(&signer) => {
+                self.on_sum(SignedSum {
+                    summer: signer,
+                    sum: sum.clone(),
+                    signature,
+                });
                 self.on_news_of_sums();
             }
-            Message::Opinion(opinion) => {
-                if self.sums.opinions.on_opinion(&self.ctx, signed, opinion, &mut self.out) {
+            Body::Opinion(opinion) => {
+                if self
+                    .sums
+                    .opinions
+                    .on_opinion(&self.ctx, signed, *opinion, &mut self.out)
+                {
                     self.on_news_of_sums();
                 }
             }
-            Message::Roster(roster) if from == signer => self.on_roster(signer, roster),
-            Message::Request(..) | Message::Sum(_) | Message::Roster(_) | Message::Unknown => {}
-            _ if !self.hear_signer(from, signed, matches!(message, Message::Join(_))) => {}
-            Message::Heartbeat => self.on_heartbeat(from, signed),
-            Message::Commit => self.on_commit(signed),
-            Message::Proposal | Message::Vote => self.on_ballot(signed),
-            Message::Join(_) | Message::Leave => self.pool.on_request(&self.ctx, Signed::clone(signed), &mut self.out),
-            Message::Verdict => self.pool.on_verdict(&self.ctx, Signed::clone(signed), &mut self.out),
-            Message::Evidence => self.pool.on_evidence(&self.ctx, Signed::clone(signed), &mut self.out),
-            Message::Speed => self.on_speed_claim(Signed::clone(signed)),
-            Message::Regroup(statement) => self.on_regroup_statement(signed, statement),
+            Body::Roster(one) if from == signer => self.on_roster(signer, one.roster.clone()),
+            Body::Request(_) | Body::Sum(_) | Body::Roster(_) => {}
+            body if !self.hear_signer(from, signed, matches!(body, Body::Join(_))) => {}
+            Body::Heartbeat(_) => self.on_heartbeat(from, signed),
+            Body::Commit(_) => self.on_commit(signed),
+            Body::Proposal(_) | Body::Vote(_) => self.on_ballot(signed),
+            Body::Join(_) | Body::Leave(_) => self.pool.on_request(&self.ctx, Signed::clone(signed), &mut self.out),
+            Body::Verdict(_) => self.pool.on_verdict(&self.ctx, Signed::clone(signed), &mut self.out),
+            Body::Evidence(_) => self.pool.on_evidence(&self.ctx, Signed::clone(signed), &mut self.out),
+            Body::Speed(_) => self.on_speed_claim(Signed::clone(signed)),
+            Body::Regroup(statement) => self.on_regroup_statement(signed, statement),
+        }
+    }
+
+    /// Takes an amendment or a ballot, which `is_submitted` by this peer's user or comes from another peer.
+    fn on_steering(&mut self, signed: &Signed, is_submitted: bool) {
+        let (ctx, out) = (&self.ctx, &mut self.out);
+        if let Body::Ballot(cast) = &signed.body {
+            self.amendments.on_ballot(ctx, signed, cast.ballot, is_submitted, out);
+        } else if let Some(amendment) = Amendment::of(signed) {
+            self.amendments.on_amendment(ctx, signed, amendment, is_submitted, out);
         }
     }
 
@@ -148,7 +169,7 @@ impl State {
         if self.ctx.has_worked(&signer) || self.ctx.is_outside() || is_founder() {
             self.sync.compare_tips(&self.ctx, signer, heartbeat, &mut self.out);
         }
-        let has_left = self.ctx.chain.has_left(&signer) && self.ctx.chain.agreed.statements.is_signer(&signer);
+        let has_left = self.ctx.chain.members.has_left(&signer) && self.ctx.chain.statements.is_signer(&signer);
         // A sender that is ahead, or on another branch, may take this peer for a stranger and answer every answer.
         let is_known =
             heartbeat.slot.branch == self.ctx.slot().branch && heartbeat.tip_round <= self.ctx.chain.agreed.round;

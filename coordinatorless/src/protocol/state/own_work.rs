@@ -33,7 +33,7 @@ impl State {
             true => {
                 let is_busy = self.audits.is_busy()
                     || self.absence.is_returning()
-                    || self.sum_checks.is_busy(&self.ctx, &self.sum_reports.audits)
+                    || self.sum_checks.is_busy(&self.ctx)
                     || idle::awaits_delivery(&self.ctx, self.pool.own_verdicts(&self.ctx));
                 idle::commit(&self.ctx, is_busy)
             }
@@ -53,7 +53,10 @@ impl State {
             signature: message.signature,
         };
         let (chain, config) = (&self.ctx.chain, &self.ctx.config);
-        if let Err(violation) = chain.check_commit(config, &self.ctx.assignment, &contribution, self.ctx.scheme) {
+        if let Err(violation) = chain
+            .rules(config, self.ctx.scheme)
+            .check_commit(&self.ctx.assignment, &contribution)
+        {
             let warning = format!("this peer's own contribution breaks a rule and was not sent: {violation}");
             return self.out.warn(warning);
         }

@@ -149,11 +149,11 @@ impl State {
     pub(crate) fn deserts_signers(&self) -> bool {
         let (ctx, leavers) = (&self.ctx, self.pool.leavers());
         let stays = |id: &PeerId| ctx.is_member(id) && !leavers.contains(id);
-        (leavers.contains(&ctx.me()) || (ctx.leaving && ctx.chain.has_left(&ctx.me())))
+        (leavers.contains(&ctx.me()) || (ctx.leaving && ctx.chain.members.has_left(&ctx.me())))
             && !ctx.is_finished()
             && ctx.chain.active().any(|id| stays(&id))
-            && ctx.chain.agreed.statements.is_signer(&ctx.me())
-            && !ctx.chain.would_accept(stays)
+            && ctx.chain.statements.is_signer(&ctx.me())
+            && !ctx.chain.statements.would_accept(stays)
     }
 
     /// Whether another process uses this peer's key. If so, this process signs nothing any more and should stop.

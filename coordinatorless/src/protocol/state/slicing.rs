@@ -54,7 +54,7 @@ impl State {
         (self.sums, self.summing) = (Sums::default(), Summing::new(&self.ctx));
         self.looked = None;
         self.sum_reports.start_round(&self.ctx);
-        self.sum_checks.start_round(&self.ctx, &self.sum_reports.audits);
+        self.sum_checks.start_round(&self.ctx);
     }
 
     pub(in crate::protocol) fn on_sum(&mut self, signed: SignedSum) {
@@ -140,7 +140,7 @@ impl State {
     }
 
     fn send_reports(&mut self) {
-        let reports = self.sum_checks.reports(&self.ctx, &self.sum_reports.audits).collect();
+        let reports = self.sum_checks.reports(&self.ctx).collect();
         self.sum_reports.send(&self.ctx, reports, &mut self.out);
     }
 }

@@ -27,8 +27,8 @@ impl State {
     pub(in crate::protocol) fn is_lone_caretaker(&self) -> bool {
         let (ctx, chain) = (&self.ctx, &self.ctx.chain);
         ctx.is_server
-            && chain.allows_caretaker()
-            && chain.holds_last_votes(&ctx.config, &ctx.me())
+            && !chain.has_validators()
+            && chain.deciders(&ctx.config).holds_last_votes(&ctx.me())
             && self.workers().next().is_none()
     }
 
@@ -63,10 +63,11 @@ impl State {
     pub(crate) fn is_relieved(&self) -> bool {
         let (ctx, chain) = (&self.ctx, &self.ctx.chain);
         let has_delivered = |id: PeerId| {
-            !chain.is_on_probation(&id) && chain.member(&id).is_some_and(|one| one.worked_in(chain.agreed.round))
+            !chain.members.is_on_probation(&id)
+                && chain.member(&id).is_some_and(|one| one.worked_in(chain.agreed.round))
         };
         ctx.stands_by
             && !chain.is_trained(&ctx.config)
-            && (!chain.holds_last_votes(&ctx.config, &ctx.me()) || self.workers().any(has_delivered))
+            && (!chain.deciders(&ctx.config).holds_last_votes(&ctx.me()) || self.workers().any(has_delivered))
     }
 }

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use crate::agreement::Output;
-use crate::chain::border::{applications_entry, countersignatures_entry, roster_entry, sums_entry};
-use crate::chain::{Draft, subject};
+use crate::chain::Draft;
 use crate::protocol::State;
 use crate::protocol::event::{Effect, Timer};
 use crate::protocol::round::{caretaker, idle};
@@ -116,21 +115,17 @@ impl State {
         };
         let membership = self.pool.changes(ctx, evicted);
         let caretaker = caretaker::entry(ctx, &self.peers, &membership);
-        let mut changes = self.leaving.add_signatures(ctx, membership);
+        let mut changes = self.leaving.add_signatures(membership);
         changes.extend(caretaker);
         changes.extend(self.amendments.enactment(ctx));
-        changes.extend(sums_entry(ctx.slot().run, &sums));
-        changes.extend(countersignatures_entry(
-            ctx.slot().run,
-            &self.sums.countersignatures(ctx, &sums),
-        ));
+        let countersignatures = self.sums.countersignatures(ctx, &sums);
+        changes.extend(Change::of_sums(sums, countersignatures));
         changes.extend(self.sum_reports.entry(ctx));
         let call = self.test_requests.is_asked().then(Vec::new);
         let tested = self.entry_test.results(ctx).or(call);
-        changes.extend(tested.map(|results| applications_entry(ctx.slot().run, &results)));
-        let roster = self.gathering.roster.as_ref();
-        changes.extend(roster.map(|roster| roster_entry(ctx.slot().run, roster)));
-        changes.sort_by_key(subject);
+        changes.extend(tested.map(Change::Applications));
+        changes.extend(self.gathering.roster.clone().map(Change::Roster));
+        changes.sort_by_key(Change::subject);
         let draft = Draft {
             parent_view: ctx.parent_view,
             changes,

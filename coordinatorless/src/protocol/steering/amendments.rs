@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use crate::chain::amendments::{Amendment, Ballot, Enactment};
 use crate::chain::sets::is_portion;
-use crate::chain::validators::Validators;
 use crate::protocol::context::{Context, Outbox};
 use crate::types::*;
 use crate::wire::Signed;
@@ -100,7 +99,7 @@ impl Amendments {
         is_own: bool,
         out: &mut Outbox,
     ) {
-        if ctx.chain.may_propose(&ctx.config, &message.signer) {
+        if ctx.view().may_propose(&message.signer) {
             let id = amendment.id();
             if let Some(open) = self.open.get_mut(&id) {
                 open.proposed.is_own |= is_own;
@@ -144,15 +143,13 @@ impl Amendments {
     pub fn enactment(&self, ctx: &Context) -> Option<Change> {
         self.open.values().find_map(|open| {
             let yes = |id: &PeerId| open.ballots.get(id).filter(|(yes, _)| *yes);
-            let voters = ctx
-                .chain
-                .passing_voters(&ctx.config, &open.amendment, |id| yes(id).is_some())?;
+            let voters = ctx.deciders().passing_voters(&open.amendment, |id| yes(id).is_some())?;
             let signed = |id: PeerId| Some((id, yes(&id)?.1.message.signature));
             let enactment = Enactment {
                 amendment: open.amendment.clone(),
                 ballots: voters.into_iter().filter_map(signed).collect(),
             };
-            Some(enactment.to_change())
+            Some(Change::Enactment(Box::new(enactment)))
         })
     }
 
@@ -174,7 +171,10 @@ impl Amendments {
 /// Whether a key's ballots are worth keeping and repeating. Anybody can make any number of members without work.
 fn may_vote(ctx: &Context, amendment: &Amendment, id: &PeerId) -> bool {
     ctx.voters.weight_of(id) > 0
-        || ctx.chain.trusted_tokens(id) > 0
+        || ctx.chain.members.trusted_tokens(id) > 0
         || ctx.settings.steering.stewards.contains(id)
-        || Validators::of(&ctx.chain).is_some_and(|all| all.nominees(amendment).contains(id))
+        || ctx
+            .chain
+            .validators()
+            .is_some_and(|all| all.nominees(amendment).contains(id))
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use super::Settings;
 use super::layout::{self, CertifiedRecord, Change, Slot, SpeedStep, Vote, VoteKind};
-use crate::chain::ledger::{Grant, Ledger};
+use crate::chain::ledger::{Account, Grant, Ledger};
 use crate::chain::verify::RECORDS_AT_ONCE;
 use crate::notice::printable;
 use crate::store::Store;
@@ -94,7 +94,7 @@ fn read_balances(round: Round, bytes: &[u8]) -> Result<Balances, Fault> {
         ledger_root: Hash::of(ledger),
         state_root: Hash::of(agreed),
     };
-    let held = balances.ledger.accounts.iter();
+    let held = balances.ledger.accounts();
     let held = held.flat_map(|account| {
         [
             account.provisional_points(),
@@ -104,17 +104,14 @@ fn read_balances(round: Round, bytes: &[u8]) -> Result<Balances, Fault> {
         ]
     });
     let held = held.fold(0, u128::saturating_add);
-    equal(round, "the sum of the stored balances", balances.ledger.issued, held)?;
+    equal(round, "the sum of the stored balances", balances.ledger.issued(), held)?;
     Ok(balances)
 }
 
 fn converted(stored: layout::Ledger) -> Ledger {
-    let mut ledger = Ledger {
-        issued: stored.issued,
-        accounts: Vec::new(),
-    };
+    let mut accounts = Vec::new();
     for old in stored.accounts {
-        let account = ledger.open(old.id);
+        let account = accounts.push_mut(Account::new(old.id));
         // This protocol allowed control characters, which terminals obey.
         account.address = printable(&old.address);
         let grant = |grant: layout::Grant| Grant {
@@ -128,7 +125,7 @@ fn converted(stored: layout::Ledger) -> Ledger {
         (account.slashed, account.unpaid) = (old.slashed, old.unpaid);
         (account.strikes, account.last_strike) = (old.strikes, old.last_strike);
     }
-    ledger
+    Ledger::of(stored.issued, accounts)
 }
 
 /// The end of a chain of records, as far as it was checked.
@@ -234,7 +231,7 @@ impl Tip {
     }
 
     fn check_addresses(&self, ledger: &Ledger) -> Result<(), Fault> {
-        ledger.accounts.iter().try_for_each(|account| {
+        ledger.accounts().try_for_each(|account| {
             let named = self
                 .members
                 .get(&account.id)

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use rand::RngExt;
 
 use super::{Adversary, LiarContext, ProposalSwap, own_message};
-use crate::chain::validators::Validators;
 use crate::evm::Address;
 use crate::protocol::event::{Effect, Event, Timer};
 use crate::types::*;
@@ -242,8 +241,9 @@ impl BrokenRule {
                     vrf_key: [7; 32],
                     signer: Address::default(),
                     payout_address: String::new(),
+                    guest: None,
                 };
-                record.changes = vec![Change::Join(join, stranger, nobody)];
+                record.changes = vec![Change::Join(Box::new(join), stranger, nobody)];
             }
             Self::ForgedLeave => {
                 let leave = Leave { slot: record.slot };
@@ -349,7 +349,7 @@ impl Adversary for Replayer {
     }
 
     fn on_effects(&mut self, ctx: &mut LiarContext<'_>, mut effects: Vec<Effect>) -> Vec<Effect> {
-        let is_spent = self.replays >= REPLAYS_PER_SECOND && Validators::exist(ctx.chain());
+        let is_spent = self.replays >= REPLAYS_PER_SECOND && ctx.chain().has_validators();
         if self.heard.is_empty() || is_spent || !ctx.rng.random_bool(0.2) {
             return effects;
         }

@@ -46,6 +46,7 @@ impl Adversary for JoinFlooder {
                 vrf_key: VrfKeys::derive(&keys).public(),
                 signer: Address::default(),
                 payout_address: String::new(),
+                guest: None,
             };
             effects.push(Effect::Broadcast(keys.sign(&Body::Join(join))));
         }
@@ -75,7 +76,7 @@ impl Adversary for FalseEvictor {
             // Proposes the eviction only if the chain's rules allow it. Voters must then refuse it for another reason:
             // they hear the victim.
             let scheme = ctx.keys.scheme();
-            let lawful = |change: &Change| ctx.chain().check_change(ctx.config, change, scheme).is_ok();
+            let lawful = |change: &Change| ctx.chain().rules(ctx.config, scheme).check_change(change).is_ok();
             match victim.map(Change::Evict).filter(lawful) {
                 Some(lapse) => Record {
                     changes: vec![lapse],

@@ -1,11 +1,10 @@
 //! Attacks on sums by slice.
 
+use crate::chain::slices;
 use std::collections::BTreeSet;
 
 use super::{Adversary, LiarContext, ProposalSwap, own_message};
-use crate::chain::border::{Message, countersignatures_entry, sums_entry};
-use crate::chain::slices::{SignedSum, are_enough};
-use crate::chain::subject;
+use crate::chain::slices::are_enough;
 use crate::chain::sums::sum_audits::Report;
 use crate::protocol::event::{Effect, Event, Timer};
 use crate::protocol::slices::jobs::{Done, Job};
@@ -60,12 +59,12 @@ fn choose(ctx: &LiarContext<'_>, record: &Record) -> Record {
     let (mut countersignatures, mut record) = (record.countersignatures(), record.clone());
     countersignatures.retain(|one| sums.iter().any(|signed| signed.sum.slice == one.slice));
     record.changes.retain(|change| !change.counts_sums());
-    record.changes.extend(sums_entry(record.slot.run, &sums));
-    record
-        .changes
-        .extend(countersignatures_entry(record.slot.run, &countersignatures));
-    record.changes.sort_by_key(subject);
-    let listed: BTreeSet<PeerId> = sums.iter().flat_map(|one| ctx.chain().listed(&one.sum)).collect();
+    record.changes.extend(Change::of_sums(sums.clone(), countersignatures));
+    record.changes.sort_by_key(Change::subject);
+    let listed: BTreeSet<PeerId> = sums
+        .iter()
+        .flat_map(|one| slices::listed(&ctx.chain().members, &one.sum))
+        .collect();
     let counted = record.contributions.iter().filter(|one| listed.contains(&one.member));
     ctx.with_contributions(&record, counted.cloned().collect())
 }
@@ -114,8 +113,8 @@ impl Adversary for SliceLiar {
             SliceLie::DeafAccuser => Finding::NotOpened,
             _ => return effects,
         };
-        let audits = std::mem::take(&mut self.has_ticked).then(|| ctx.chain().sum_audits());
-        for round in audits.iter().filter_map(|audits| audits.rounds.last()) {
+        let audits = std::mem::take(&mut self.has_ticked).then(|| &ctx.chain().sums);
+        for round in audits.iter().filter_map(|audits| audits.rounds().last()) {
             for &(slice, _) in round.summers.iter().filter(|(_, id)| !is_liar(ctx, id)) {
                 let slot = round.slot;
                 let report = Report::Verdict { slot, slice, finding }.sign(ctx.keys);
@@ -127,13 +126,14 @@ impl Adversary for SliceLiar {
 
     fn on_effect(&mut self, ctx: &mut LiarContext<'_>, effect: Effect) -> Vec<Effect> {
         let own = own_message(ctx, &effect);
-        match (self.lie, own.map(|message| (&message.body, Message::read(message)))) {
+        match (self.lie, own.map(|message| &message.body)) {
             (SliceLie::ChoosyProposer, _) => self.swap.on_effect(ctx, effect, |ctx, record| choose(ctx, record)),
-            (SliceLie::TwoSums, Some((right, Ok(Message::Sum(SignedSum { mut sum, .. }))))) => {
+            (SliceLie::TwoSums, Some(right @ Body::Sum(sum))) => {
+                let mut sum = sum.clone();
                 sum.shards = spoilt(&sum.shards);
                 split(ctx, right, &sum.body())
             }
-            (SliceLie::TwoCommits, Some((first @ Body::Commit(commit), _))) if !commit.is_empty() => {
+            (SliceLie::TwoCommits, Some(first @ Body::Commit(commit))) if !commit.is_empty() => {
                 let loss_micros = commit.loss_micros + 1;
                 let second = Commit {
                     loss_micros,

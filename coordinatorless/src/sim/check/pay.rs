@@ -37,7 +37,7 @@ impl Checker {
             ALL_PAID,
             peer,
             chain.agreed.round,
-            chain.ledger.members().find_map(missing),
+            chain.ledger.accounts().find_map(missing),
         );
     }
 }

@@ -24,8 +24,8 @@ impl Checker {
         says_yes: impl Fn(&PeerId) -> bool,
     ) {
         let voters = match before.is_idle(config) {
-            true => before.deciders().weights(config),
-            false => before.agreed.weights.clone(),
+            true => before.deciders(config).weights(),
+            false => before.votes.weights().to_vec(),
         };
         let total: u64 = voters.iter().map(|(_, weight)| weight).sum();
         let yes: u64 = voters
@@ -56,7 +56,7 @@ impl Checker {
 
     /// Checks that a record with an amendment takes no points, except by audits and from members that have gone.
     pub fn check_points_stay(&mut self, peer: usize, before: &ChainState, record: &Record, after: &ChainState) {
-        let has_audits = !record.verdicts.is_empty() || !before.agreed.disputes.is_empty();
+        let has_audits = !record.verdicts.is_empty() || !before.audits.disputes().is_empty();
         let all = |account: &Account| account.vested + account.provisional_points();
         let has_lost = |old: &&Account| {
             let (vested, kept) = after.ledger.get(&old.id).map_or((0, 0), |new| (new.vested, all(new)));
@@ -64,7 +64,7 @@ impl Checker {
         };
         let broken = before
             .ledger
-            .members()
+            .accounts()
             .find(has_lost)
             .map(|old| format!("{} has lost points", old.id));
         self.require(POINTS_STAY, peer, record.slot.round, broken);

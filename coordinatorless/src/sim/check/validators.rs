@@ -3,7 +3,6 @@
 
 use super::Checker;
 use crate::chain::ChainState;
-use crate::chain::validators::Validators;
 use crate::config::RunConfig;
 use crate::types::Round;
 
@@ -14,7 +13,7 @@ pub(super) const INVENTIONS_UNPAID: &str = "with validators, invented work earns
 impl Checker {
     /// Checks a state that a peer is about to store. `replaces` says whether it has stored another one for this round.
     pub fn check_history(&mut self, peer: usize, config: &RunConfig, state: &ChainState, replaces: bool) {
-        if let Some(validators) = Validators::of(state) {
+        if let Some(validators) = state.validators() {
             let mut listed = state.typed_settings(config).steering.validators.clone();
             listed.sort();
             let are_listed = validators.ids().eq(listed) && validators.ids().all(|id| state.is_active(&id));
@@ -22,7 +21,8 @@ impl Checker {
             let trace = || {
                 format!(
                     "branch {}, with the voters {:?}",
-                    state.agreed.branch, state.agreed.weights
+                    state.agreed.branch,
+                    state.votes.weights()
                 )
             };
             self.require(ONE_HISTORY, peer, state.agreed.round, is_broken.then(trace));

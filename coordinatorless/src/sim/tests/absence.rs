@@ -129,7 +129,7 @@ fn with_newcomers(newcomers: usize, have_votes: bool) -> Bench {
     let mut bench = Bench::of(scenario, config, SECOND / 2);
     train(&mut bench, 4, 3);
     let (id, chain) = (bench.peers[4].keys.id(), chain(&bench, 4));
-    assert!(chain.is_on_probation(&id));
+    assert!(chain.members.is_on_probation(&id));
     assert_eq!(chain.voters().weight_of(&id) > 0, have_votes);
     bench
 }
@@ -233,7 +233,7 @@ fn those_who_saw_the_crash_go_on_and_keep_their_work_when_the_others_return() {
             peer.wal.clear();
         }
         train(&mut bench, 1, 5);
-        assert!(chain(&bench, 1).agreed.contested.is_some());
+        assert!(chain(&bench, 1).authority.contested().is_some());
         // The first connection takes some seconds.
         bench.groups = vec![[0].into(), [1].into()];
         bench.start(0, true);
@@ -328,8 +328,13 @@ fn a_small_member_inherits_the_votes_of_a_leaver() {
     let mut bench = Bench::of(scenario, config, 600 * SECOND);
     bench.until(1, |_| false);
     assert!(leave(&mut bench, &[0]) <= 10);
-    let agreed = &chain(&bench, 1).agreed;
-    assert_eq!((agreed.branch, agreed.weights.len()), (0, 1), "{}", bench.tell());
+    let state = chain(&bench, 1);
+    assert_eq!(
+        (state.agreed.branch, state.votes.weights().len()),
+        (0, 1),
+        "{}",
+        bench.tell()
+    );
 }
 
 #[test]

@@ -13,7 +13,7 @@ use crate::chain::ChainState;
 use crate::chain::TrainingTask;
 use crate::chain::branches::{branch_base, verify_next};
 use crate::chain::forks::{Parting, StoredChain, find_fork};
-use crate::chain::{signatures, trace_proof};
+use crate::chain::trace_proof;
 use crate::config::RunConfig;
 use crate::notice::Notice;
 use crate::protocol::event::{Effect, EncodedUpdate, Event, Timer};
@@ -488,9 +488,7 @@ impl Bench {
             Body::Proposal(_) => 0,
             Body::Vote(vote) if vote.kind == VoteKind::Prevote => 1,
             Body::Vote(_) => 2,
-            Body::Commit(_) if signatures::in_message(&message.body).is_some() => {
-                return;
-            }
+
             Body::Commit(_) => 3,
             Body::Regroup(_) => 4,
             _ => return,

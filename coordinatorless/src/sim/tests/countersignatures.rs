@@ -2,7 +2,6 @@
 
 use super::slices::{Played, refusal};
 use super::*;
-use crate::chain::border::countersignatures_entry;
 use crate::chain::sums::countersignatures::{Countersignature, Opinion};
 use crate::types::*;
 
@@ -78,12 +77,12 @@ fn a_record_needs_exactly_the_countersignatures_of_its_sums() {
     let played = with_liars(SliceLie::Silent, &[]);
     let of_first = countersigners(&played, 0);
     assert!(!of_first.is_empty() && of_first.iter().all(Option::is_some));
-    let (record, run) = (&played.run.records[29].record, played.run.config.id());
+    let record = &played.run.records[29].record;
     let right = record.countersignatures();
     let refusal_of = |all: Vec<Countersignature>| {
-        let swap = |change: &Change| match Some(change) == countersignatures_entry(run, &right).as_ref() {
-            true => countersignatures_entry(run, &all),
-            false => Some(change.clone()),
+        let swap = |change: &Change| match change {
+            Change::Countersignatures(_) => (!all.is_empty()).then(|| Change::Countersignatures(all.clone())),
+            _ => Some(change.clone()),
         };
         refusal(&played, 29, record.changes.iter().filter_map(swap)).unwrap_or_default()
     };

@@ -77,9 +77,8 @@ fn secs_until(phase: Phase, conditions: &Conditions, scenario: &Scenario) -> f64
 
 /// Whether contracts can follow the last statement: the members never replaced its signers.
 fn keeps_its_signers(states: &[ChainState]) -> bool {
-    let is_replaced = |state: &ChainState| {
-        state.agreed.statements.accepted == state.agreed.round && state.agreed.statements.open.is_some()
-    };
+    let is_replaced =
+        |state: &ChainState| state.statements.accepted() == state.agreed.round && state.statements.open().is_some();
     !states.iter().any(is_replaced)
 }
 
@@ -91,15 +90,18 @@ fn a_run_ends_with_all_points_final_and_no_record_follows() {
         let (config, states) = (world.saved().0, states(&world, &scenario, 0));
         let last = states.last().unwrap();
         assert!(last.has_ended_for_good(&config) && keeps_its_signers(&states));
-        let trained = last.idle_after(&config).unwrap();
-        let tokens_after = |round: u64| states[round as usize].agreed.tokens;
+        let trained = last.view(&config).idle_after().unwrap();
+        let tokens_after = |round: u64| states[round as usize].batches.tokens();
         assert!((tokens_after(trained.0 - 1) + 1..=tokens_after(trained.0)).contains(&config.end_tokens().unwrap()));
         // `verdict_rounds`, and the round of the signatures.
         assert_eq!(last.agreed.round.0, trained.0 + 8 + 1);
-        assert_eq!(last.agreed.weights, states[trained.0 as usize].agreed.weights);
-        let accounts = last.ledger.accounts.iter();
+        assert_eq!(last.votes.weights(), states[trained.0 as usize].votes.weights());
+        let accounts = last.ledger.accounts();
         let final_points: u128 = accounts.map(|account| account.final_points()).sum();
-        assert!(final_points > 0 && final_points == last.ledger.issued, "{peers} peers");
+        assert!(
+            final_points > 0 && final_points == last.ledger.issued(),
+            "{peers} peers"
+        );
         let record = &world.records(0).last().unwrap().record;
         let refusal = last.apply(&config, record, scenario.scheme()).unwrap_err();
         assert!(refusal.to_string().contains("has ended"), "{refusal}");
@@ -115,13 +117,15 @@ fn an_idle_round_refuses_work_and_other_rounds_refuse_empty_commits() {
     let idle = states.iter().find(|state| state.is_idle(&config)).unwrap();
     let refusal = |state: &ChainState, commit| {
         let one = Contribution { commit, ..work.clone() };
-        let checked = state.check_commit(&config, &state.assignment(&config), &one, scenario.scheme());
+        let checked = state
+            .rules(&config, scenario.scheme())
+            .check_commit(&state.assignment(&config), &one);
         checked.unwrap_err().to_string()
     };
     let mut late = work.commit.clone();
     (late.slot, late.parent) = (idle.next_slot(), idle.agreed.record);
     assert!(refusal(idle, late).contains("not empty"));
-    assert!(refusal(&states[0], states[0].empty_commit(work.commit.model_root)).contains("not a prefix"));
+    assert!(refusal(&states[0], states[0].agreed.empty_commit(work.commit.model_root)).contains("not a prefix"));
 }
 
 /// Whether a voter in this state prevotes at once for a first proposal with the empty commits of so many members.
@@ -131,8 +135,8 @@ fn is_prevoted(scenario: &Scenario, config: &Arc<RunConfig>, chain: &ChainState,
     keys.sort_by_key(|one| one.id() != chain.voters().proposer(slot.round, 0));
     let commit = |one: &Keys| Contribution {
         member: one.id(),
-        commit: chain.empty_commit(model_root),
-        signature: one.sign(&Body::Commit(chain.empty_commit(model_root))).signature,
+        commit: chain.agreed.empty_commit(model_root),
+        signature: one.sign(&Body::Commit(chain.agreed.empty_commit(model_root))).signature,
     };
     let mut contributions: Vec<Contribution> = keys[..commits].iter().map(commit).collect();
     contributions.sort();
@@ -372,7 +376,7 @@ fn a_minority_that_trained_to_the_end_alone_signs_no_last_statement() {
     let world = simulated(&conditions, &scenario);
     let (config, last) = (world.saved().0, world.chain(0).unwrap());
     assert!(last.has_ended(&config) && !last.has_ended_for_good(&config));
-    assert_eq!(last.agreed.statements.accepted, Round(0));
+    assert_eq!(last.statements.accepted(), Round(0));
     assert!(last.ledger.get(&scenario.keys(0).id()).unwrap().contested > 0);
 }
 

@@ -1,7 +1,6 @@
 //! Large proposals on home lines: voters pass them on, and liars cannot stop that.
 
 use super::*;
-use crate::chain::border::request_message;
 use crate::config::TimingConfig;
 use crate::protocol::event::{Effect, Event, Timer};
 use crate::sim::adversary::{Adversary, LiarContext};
@@ -105,7 +104,8 @@ impl Adversary for Saboteur {
             }
         }
         let wanted = self.prevoted.filter(|_| is_new);
-        let requests = wanted.map(|(slot, record)| ctx.send_to(&ctx.others(), &request_message(slot, record)));
+        let requests =
+            wanted.map(|(slot, record)| ctx.send_to(&ctx.others(), &Body::Request(ProposalRequest { slot, record })));
         requests.into_iter().flatten().chain([effect]).collect()
     }
 }
@@ -173,7 +173,7 @@ fn the_tree_goes_around_members_that_are_down() {
     scenario.faults = vec![fault(0.1, &down, FaultKind::Crash)];
     let mut world = World::under(&conditions, &scenario);
     world.run();
-    assert!(!world.kinds.contains_key("join"), "nobody has to ask");
+    assert!(!world.kinds.contains_key("request"), "nobody has to ask");
     assert_eq!(cost(world, &scenario).view, 0);
 }
 
@@ -199,7 +199,7 @@ fn a_flood_of_requests_takes_half_of_a_line_at_most() {
 
         fn on_effects(&mut self, ctx: &mut LiarContext<'_>, mut effects: Vec<Effect>) -> Vec<Effect> {
             if let Some((slot, record)) = self.0.take() {
-                let requests = ctx.send_to(&ctx.others(), &request_message(slot, record));
+                let requests = ctx.send_to(&ctx.others(), &Body::Request(ProposalRequest { slot, record }));
                 effects.extend(std::iter::repeat_n(requests, 100).flatten());
             }
             effects

@@ -43,8 +43,8 @@ fn hold_the_targets(seeds: u64) {
                 },
             );
             // The weights after round 32 follow from the work up to round 29.
-            let weights = &states[32].agreed.weights;
-            assert!(weights.len() == 5 && states[32..].iter().all(|state| state.agreed.weights == *weights));
+            let weights = &states[32].votes.weights();
+            assert!(weights.len() == 5 && states[32..].iter().all(|state| state.votes.weights() == *weights));
         }
     }
 }

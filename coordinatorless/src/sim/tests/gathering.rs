@@ -40,17 +40,17 @@ fn gathered_members_share_the_work_and_the_votes_from_round_1_on() {
         let (first, last) = (&states[1], states.last().unwrap());
         assert_eq!(first_workers(&world, &scenario), Vec::from_iter(0..peers));
         assert!(
-            first.agreed.weights.len() == peers
+            first.votes.weights().len() == peers
                 && first
-                    .agreed
-                    .weights
+                    .votes
+                    .weights()
                     .iter()
-                    .all(|one| one.1 == first.agreed.weights[0].1)
+                    .all(|one| one.1 == first.votes.weights()[0].1)
         );
         for state in [first, last] {
-            let share = |tokens: u64| (tokens * peers as u64) as f64 / state.agreed.tokens as f64;
+            let share = |tokens: u64| (tokens * peers as u64) as f64 / state.batches.tokens() as f64;
             assert!(
-                state.ledger.members().all(|one| share(one.tokens) >= 0.9),
+                state.ledger.accounts().all(|one| share(one.tokens) >= 0.9),
                 "{:?}",
                 state.ledger
             );
@@ -100,5 +100,5 @@ fn waiting_strangers_take_the_entry_test_in_round_1_and_get_no_votes() {
     (conditions.validators, conditions.end_tokens, scenario.rounds) = (vec![0], None, 3);
     let world = simulated(&conditions, &scenario);
     let first = &states(&world, &scenario, 0)[1];
-    assert_eq!((first.active().count(), first.agreed.weights.len()), (4, 1));
+    assert_eq!((first.active().count(), first.votes.weights().len()), (4, 1));
 }

@@ -66,9 +66,9 @@ fn assert_handed_over(bench: &mut Bench) {
     let running = bench.peers.iter().filter(|peer| peer.state.is_some());
     let mut running: Vec<PeerId> = running.map(|peer| peer.keys.id()).collect();
     running.sort();
-    let agreed = &chain(bench, bench.peers.len() - 1).agreed;
-    let signers: Vec<PeerId> = agreed.statements.voters.iter().map(|one| one.member).collect();
-    assert_eq!((agreed.branch, signers), (0, running), "{}", bench.tell());
+    let state = chain(bench, bench.peers.len() - 1);
+    let signers: Vec<PeerId> = state.statements.voters().iter().map(|one| one.member).collect();
+    assert_eq!((state.agreed.branch, signers), (0, running), "{}", bench.tell());
 }
 
 #[test]
@@ -110,8 +110,8 @@ fn a_small_member_stays_if_another_one_has_just_crashed() {
     bench.crash(1);
     bench.until(5, |_| false);
     assert!(leave(&mut bench, &[0]) > 1);
-    let statements = &chain(&bench, 4).agreed.statements;
-    assert_eq!((statements.accepted, statements.voters.len()), (Round(2), 4));
+    let statements = &chain(&bench, 4).statements;
+    assert_eq!((statements.accepted(), statements.voters().len()), (Round(2), 4));
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn more_members_leave_at_once_than_a_record_can_name() {
     // The last leavers may stop as soon as the others can do without them.
     bench.until(2, |_| false);
     let is_running = |id: &PeerId| bench.peers[18..].iter().any(|peer| peer.keys.id() == *id);
-    let signers = &chain(&bench, 23).agreed.statements.voters;
+    let signers = &chain(&bench, 23).statements.voters();
     let running = signers.iter().filter(|one| is_running(&one.member)).count();
     assert!(3 * running > 2 * signers.len(), "{running} of {}", signers.len());
 }
@@ -159,11 +159,11 @@ fn nobody_waits_if_all_leave_or_the_others_are_gone() {
     leave(&mut all, &[0]);
     all.until(2, |_| false);
     // A founder whose leave was recorded has no weight until it has worked, so not all running peers need to sign.
-    let agreed = &chain(&all, 3).agreed;
-    let signers: Vec<PeerId> = agreed.statements.voters.iter().map(|one| one.member).collect();
-    let weighted: Vec<PeerId> = agreed.weights.iter().map(|(id, _)| *id).collect();
+    let state = chain(&all, 3);
+    let signers: Vec<PeerId> = state.statements.voters().iter().map(|one| one.member).collect();
+    let weighted: Vec<PeerId> = state.votes.weights().iter().map(|(id, _)| *id).collect();
     assert!(!signers.is_empty() && !signers.contains(&all.peers[0].keys.id()));
-    assert_eq!((agreed.branch, signers), (0, weighted), "{}", all.tell());
+    assert_eq!((state.agreed.branch, signers), (0, weighted), "{}", all.tell());
 
     let mut alone = bench(0, &[40, 20, 20, 20]);
     (1..4).for_each(|peer| alone.crash(peer));
@@ -191,7 +191,7 @@ fn hand_overs_over_lossy_links_break_no_promise() {
         let state = records.iter().fold(ChainState::genesis(&config), next);
         let changes = records.iter().map(|one| (one.record.slot.round, &one.record.changes));
         let changes: Vec<_> = changes.filter(|(_, changes)| !changes.is_empty()).collect();
-        assert_eq!(state.agreed.statements.voters.len(), 2, "seed {seed}: {changes:?}");
+        assert_eq!(state.statements.voters().len(), 2, "seed {seed}: {changes:?}");
     }
 }
 

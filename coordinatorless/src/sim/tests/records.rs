@@ -68,6 +68,7 @@ fn a_flood_of_requests_to_join_keeps_no_member_from_leaving() {
             vrf_key: crate::chain::beacon::VrfKeys::derive(&keys).public(),
             signer: crate::chain::statements::signing_address(&keys),
             payout_address: String::new(),
+            guest: None,
         };
         let message = Arc::new(keys.sign(&Body::Join(join)));
         for peer in 0..4 {

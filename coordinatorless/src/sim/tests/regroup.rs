@@ -430,9 +430,8 @@ fn points_earned_after_a_minority_regroup_are_contested() {
         let chain = bench.peers[peer].state.as_ref().unwrap().chain();
         let account = chain.ledger.get(&bench.peers[peer].keys.id()).unwrap();
         chain
-            .agreed
-            .contested
-            .as_ref()
+            .authority
+            .contested()
             .is_some_and(|contested| contested.from == Round(3))
             && account.contested > 0
             && account.contested < account.vested

@@ -142,7 +142,10 @@ fn one_of_two_processes_with_the_same_key_goes_on_and_counts() {
         let up = [3, 7].map(|process| world.chain(process).is_some());
         assert_ne!(up[0], up[1], "seed {seed}: one of the two works");
         let (chain, id) = (world.chain(0).unwrap(), scenario_key(&scenario, seed, 3));
-        assert!(chain.is_active(&id) && chain.is_steady(&id), "seed {seed}: it counts");
+        assert!(
+            chain.is_active(&id) && chain.members.is_steady(&id, chain.agreed.round),
+            "seed {seed}: it counts"
+        );
         assert!(
             chain.ledger.get(&id).is_some_and(|account| account.slashed == 0),
             "seed {seed}"

@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::chain::ChainState;
-use crate::chain::border::{reports_entry, sums_entry};
 use crate::chain::branches::branch_base;
 use crate::chain::members::MemberStatus;
 use crate::chain::slices::SignedSum;
@@ -131,7 +130,7 @@ fn many_summers_that_hide_their_inputs_lose_their_seats_before_their_weight() {
     // A dispute needs the accusations of two fellow summers, so the draw of the seats decides when it begins.
     for id in (22..32).map(|peer| played.id(peer)) {
         let unseated = played.states.iter().find(|state| !has_seat(state, id)).unwrap();
-        let disputes = unseated.sum_audits().disputes;
+        let disputes = unseated.sums.disputes();
         let since = disputes.iter().find(|one| one.summer == id).unwrap().since;
         assert!(
             unseated.agreed.round.0 <= since.0 + 6,
@@ -253,7 +252,7 @@ fn a_record_with_false_sums_or_reports_is_refused() {
     let (mut conditions, scenario) = read_file("slices/lying_summers");
     conditions.slices = None;
     let played = Played::new(&conditions, &Scenario { rounds: 2, ..scenario });
-    let (record, run) = (&played.run.records[1].record, played.run.config.id());
+    let record = &played.run.records[1].record;
     let keys = |id: PeerId| {
         (0..10)
             .map(|peer| played.scenario.keys(peer))
@@ -264,7 +263,7 @@ fn a_record_with_false_sums_or_reports_is_refused() {
         let mut sums = record.sums();
         change(&mut sums);
         let sums = sums.into_iter().map(|one| one.sum.sign(&keys(one.summer))).collect();
-        refusal(&played, 1, sums_entry(run, &sums)).unwrap_or_default()
+        refusal(&played, 1, Change::of_sums(sums, Vec::new())).unwrap_or_default()
     };
     let seats = played.states[1].summers(&played.run.config);
     let outsider = (0..10)
@@ -285,7 +284,7 @@ fn a_record_with_false_sums_or_reports_is_refused() {
     let mut forged = record.sums();
     forged[0].sum.inputs = Hash::default();
     assert!(
-        refusal(&played, 1, sums_entry(run, &forged))
+        refusal(&played, 1, [Change::Sums(forged)])
             .unwrap()
             .contains("signature")
     );
@@ -300,8 +299,7 @@ fn a_record_with_false_sums_or_reports_is_refused() {
         earlier.sums().iter().take(count).map(accusation).collect()
     };
     let with_reports = |reports: Vec<SignedReport>| {
-        let entries = [sums_entry(run, &record.sums()), reports_entry(run, &reports)];
-        refusal(&played, 1, entries.into_iter().flatten()).unwrap_or_default()
+        refusal(&played, 1, [Change::Sums(record.sums()), Change::Reports(reports)]).unwrap_or_default()
     };
     assert_eq!(with_reports(accuse(Finding::Mismatch, MAX_ACCUSATIONS)), "");
     assert!(with_reports(accuse(Finding::Mismatch, MAX_ACCUSATIONS + 1)).contains("too many disputes"));

@@ -64,7 +64,7 @@ impl Run {
         let mut ballots: Vec<_> = ballots.iter().map(sign).collect();
         ballots.sort();
         let amendment = amendment.clone();
-        record.changes = vec![Enactment { amendment, ballots }.to_change()];
+        record.changes = vec![Change::Enactment(Box::new(Enactment { amendment, ballots }))];
         let applied = before.apply(&self.config, &record, self.scenario.scheme());
         applied.err().map(|violation| violation.to_string())
     }
@@ -104,9 +104,9 @@ fn a_diverged_run_keeps_its_voters_and_trains_again_after_a_rollback() {
     };
     let (before, after) = (&run.steps[at].0, &run.steps[at + 1].0);
     assert!(at > 56 && run.steps[5..=at].iter().all(|(_, record)| record.work().count() == 0));
-    assert_eq!(before.agreed.weights.len(), 4);
-    assert_eq!(after.model_tokens(), run.steps[3].0.agreed.tokens);
-    assert!(after.agreed.tokens > after.model_tokens() && after.agreed.retry_queue.is_empty());
+    assert_eq!(before.votes.weights().len(), 4);
+    assert_eq!(after.model_tokens(), run.steps[3].0.batches.tokens());
+    assert!(after.batches.tokens() > after.model_tokens() && after.batches.retry_queue().is_empty());
     let task = after.training_task(&run.config, &run.scenario.keys(0).id(), 0);
     assert_eq!(task.tokens_seen, after.model_tokens());
     assert_eq!(run.steps.last().unwrap().1.work().count(), 4);
@@ -122,7 +122,7 @@ fn both_sides_of_a_partition_end_with_one_charter() {
     let run = Run::of("partition");
     let settings = run.last.settings(&run.config);
     assert_eq!(
-        (run.last.charter().passed().len(), settings.membership.round_batches),
+        (run.last.charter.passed().len(), settings.membership.round_batches),
         (2, 40)
     );
     let assigned = run.last.assignment(&run.config);
@@ -141,10 +141,10 @@ fn a_long_pause_keeps_the_votes_of_those_that_left_and_is_no_part_of_the_schedul
     assert!(
         pause
             .iter()
-            .all(|(state, _)| state.deciders().weights(&run.config).len() == 4)
+            .all(|(state, _)| state.deciders(&run.config).weights().len() == 4)
     );
     let (state, record) = &pause[9];
-    let mut again = Amendment::new(state, &run.config, record.beacon.proposer, String::new());
+    let mut again = Amendment::new(state.view(&run.config), record.beacon.proposer, String::new());
     again.set = vec![("training.steering.paused".to_owned(), "true".to_owned())];
     assert!(
         state
@@ -152,23 +152,23 @@ fn a_long_pause_keeps_the_votes_of_those_that_left_and_is_no_part_of_the_schedul
             .unwrap_err()
             .contains("already")
     );
-    let weights = |at: usize| run.steps.get(at).map(|(state, _)| &state.agreed.weights);
+    let weights = |at: usize| run.steps.get(at).map(|(state, _)| state.votes.weights());
     assert_eq!(
         weights(resumed + 10),
         weights(resumed),
         "one round of work does not replace the weights"
     );
     let (mut state, me) = (run.steps[resumed + 5].0.clone(), run.scenario.keys(0).id());
-    state.agreed.weights.retain(|(id, _)| *id == me);
+    state.votes.weights_mut().retain(|(id, _)| *id == me);
     let all: Vec<PeerId> = state.active().collect();
     let returned = state.regrouped(&run.config, 7, &all);
     assert_eq!(
-        Some(&returned.agreed.weights),
+        Some(returned.votes.weights()),
         weights(resumed),
         "members that return get theirs back"
     );
     let round = run.steps[resumed + 1].1.slot.round;
-    assert_eq!(run.last.charter().training_round(round), paused as u64 + 2);
+    assert_eq!(run.last.charter.training_round(round), paused as u64 + 2);
     assert_eq!(run.steps.last().unwrap().1.work().count(), 4);
 }
 
@@ -179,12 +179,14 @@ fn a_minority_alone_can_change_training_but_cannot_take_the_run() {
     let alone = run.steps[25].0.regrouped(&run.config, 7, &[me]);
     // Returns the objection to an amendment, and whether the minority's ballot would pass it.
     let check = |key: &str, value: String| {
-        let mut amendment = Amendment::new(&alone, &run.config, me, String::new());
+        let mut amendment = Amendment::new(alone.view(&run.config), me, String::new());
         amendment.set = vec![(key.to_owned(), value)];
         let objection = alone.check_amendment(&run.config, &amendment).err();
         (
             objection,
-            alone.has_enough_ballots(&run.config, &amendment, |id| *id == me),
+            alone
+                .deciders(&run.config)
+                .has_enough_ballots(&amendment, |id| *id == me),
         )
     };
     assert_eq!(check("training.optimizer.lr", "0.001".to_owned()), (None, true));
@@ -206,7 +208,7 @@ fn an_amendment_ends_a_paused_run_and_none_passes_once_the_points_are_final() {
     let run = Run::of("end");
     assert!(run.last.has_ended_for_good(&run.config));
     let (ending, _) = &run.steps[run.steps.len() - 1];
-    let mut late = Amendment::new(ending, &run.config, PeerId::default(), String::new());
+    let mut late = Amendment::new(ending.view(&run.config), PeerId::default(), String::new());
     late.set = vec![("training.end_tokens".to_owned(), String::new())];
     assert!(
         ending

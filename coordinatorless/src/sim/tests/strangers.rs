@@ -30,7 +30,7 @@ fn colluding_newcomers_are_banned_and_an_honest_one_counts() {
     let run = play(include_str!("../../../scenarios/validators/day_one.toml"));
     let states = states(&run);
     assert_eq!(run.report.slashed.len(), 4);
-    assert!(states.iter().all(|state| state.agreed.weights.len() == 1));
+    assert!(states.iter().all(|state| state.votes.weights().len() == 1));
     assert!(states[8].member(&id(5)).unwrap().worked_in(states[8].agreed.round));
     let honest = states[39].ledger.get(&id(5)).unwrap();
     assert!(honest.proofs > 0 && honest.slashed + honest.unpaid == 0, "{honest:?}");
@@ -39,7 +39,7 @@ fn colluding_newcomers_are_banned_and_an_honest_one_counts() {
 #[test]
 fn keys_that_only_ask_to_join_get_no_place() {
     let run = play("validators = [0, 1, 2, 3]\nrounds = 12\nliars = [{ kind = \"join_flooder\", peers = [3] }]");
-    assert!(states(&run).iter().all(|state| state.agreed.members.len() == 4));
+    assert!(states(&run).iter().all(|state| state.members.all().len() == 4));
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn an_amendment_opens_a_private_run() {
     );
     let states = states(&run);
     let last = states.last().unwrap();
-    assert!(!states[0].is_open(&run.config) && last.is_open(&run.config));
+    assert!(!states[0].view(&run.config).is_open() && last.view(&run.config).is_open());
     assert!(last.ledger.get(&id(3)).is_some_and(|account| account.tokens > 0));
 }
 
@@ -61,7 +61,13 @@ fn a_stranger_is_tested_when_it_asks_and_returns_without_a_test() {
          { at_secs = 60.0, peers = [3], kind = \"leave\" }, { at_secs = 260.0, peers = [3], kind = \"restart\" }]",
     );
     let states = states(&run);
-    assert_eq!(states.iter().filter(|state| state.is_test(&run.config)).count(), 1);
+    assert_eq!(
+        states
+            .iter()
+            .filter(|state| state.strangers.is_test(state.view(&run.config)))
+            .count(),
+        1
+    );
     let mut stays: Vec<bool> = states.iter().map(|state| state.member(&id(3)).is_some()).collect();
     stays.dedup();
     assert_eq!(stays, [false, true, false, true], "the chain forgets the member");

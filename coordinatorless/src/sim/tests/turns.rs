@@ -78,9 +78,9 @@ fn two_friends_take_six_turns_through_a_server() {
             let (secs, lost) = sign_off(&mut bench, leaver);
             assert!(secs <= 10 && lost.is_none(), "{secs} s, {lost:?}");
             bench.until(10, |_| false);
-            let agreed = &chain(&bench, SERVER).agreed;
-            let signers = Vec::from_iter(agreed.statements.voters.iter().map(|one| one.member));
-            assert_eq!((&agreed.weights, signers), (&vec![(server, 1)], vec![server]));
+            let kept = chain(&bench, SERVER);
+            let signers = Vec::from_iter(kept.statements.voters().iter().map(|one| one.member));
+            assert_eq!((kept.votes.weights(), signers), (&[(server, 1)][..], vec![server]));
 
             let round = bench.round(SERVER);
             bench.until(ROUND_SECS * (turn as u64 % 3), |_| false);

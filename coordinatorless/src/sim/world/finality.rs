@@ -19,9 +19,9 @@ impl World {
     pub(super) fn check_accepted(&mut self, at: usize, after: &ChainState) {
         let round = after.agreed.round;
         let states = &self.peers[at].disk.states;
-        let closes = |state: &ChainState| state.agreed.statements.accepted == state.agreed.round;
+        let closes = |state: &ChainState| state.statements.accepted() == state.agreed.round;
         let before = states.get(&round.previous());
-        let Some(open) = before.and_then(|state| state.agreed.statements.open.as_ref()) else {
+        let Some(open) = before.and_then(|state| state.statements.open()) else {
             return;
         };
         if !closes(after) || self.is_faulty(at) {
@@ -29,7 +29,7 @@ impl World {
         }
         let number = states.range(..round).filter(|(_, state)| closes(state)).count();
         // Another open statement means that the run has given this one up.
-        if after.agreed.statements.open.is_none() || after.agreed.statements.is_handing_over() {
+        if after.statements.open().is_none() || after.statements.is_handing_over() {
             self.checker
                 .check_sequence(at, round, number, open.statement.digest(&after.agreed.run));
         }

@@ -12,7 +12,7 @@ impl World {
     pub(super) fn note_request(&mut self, at: usize, heard: Option<Heard>) {
         let lobby = self.lobby.as_mut().filter(|_| !self.peers[at].joiner);
         if let (Some(lobby), Some(Heard::Joiner(message, join, _))) = (lobby, heard) {
-            let request = Change::Join(join, message.signer, message.signature);
+            let request = Change::Join(Box::new(join), message.signer, message.signature);
             lobby.insert(message.signer, (self.now, request));
         }
     }

@@ -86,7 +86,8 @@ impl World {
         };
         let inputs = check
             .before
-            .read_inputs(&self.config, sum, &list, self.scenario.scheme());
+            .rules(&self.config, self.scenario.scheme())
+            .read_inputs(sum, &list);
         let piece = |one| Self::piece(one, (check.signed.slice(), count), &check.providers);
         (inputs.iter().flatten().map(piece).collect(), inputs)
     }

@@ -48,7 +48,7 @@ impl World {
 
     /// A run with `end_tokens` ignores the scenario's `rounds`.
     fn is_measured(&self, round: Round) -> bool {
-        round.0 <= self.scenario.rounds || self.genesis.end_tokens(&self.config).is_some()
+        round.0 <= self.scenario.rounds || self.genesis.typed_settings(&self.config).end_tokens.is_some()
     }
 
     /// Continues a finished run until its running peers have applied the last record, and returns the figures. `None`

@@ -46,13 +46,13 @@ impl Users {
 
 /// Returns the round in which the planned amendment with this number has passed. Its reason is the number.
 fn passed_in(chain: &ChainState, number: usize) -> Option<Round> {
-    let charter = chain.charter();
+    let charter = &chain.charter;
     let passed = charter.passed().iter().find(|one| one.reason == number.to_string());
     passed.map(|one| one.round)
 }
 
 fn last_in_force(chain: &ChainState, round: Round) -> Option<Hash> {
-    chain.charter().in_force(round).last().map(|last| last.id)
+    chain.charter.in_force(round).last().map(|last| last.id)
 }
 
 impl World {
@@ -105,7 +105,7 @@ impl World {
 
     /// Writes an amendment by the records of peer `at`; `None` if it lacks the round to restore.
     fn write(&self, at: usize, number: usize, planned: &Planned, author: PeerId) -> Option<Amendment> {
-        let mut amendment = Amendment::new(self.chain(at)?, &self.config, author, number.to_string());
+        let mut amendment = Amendment::new(self.chain(at)?.view(&self.config), author, number.to_string());
         amendment.set = planned
             .set
             .iter()
@@ -181,7 +181,7 @@ impl World {
 
     /// Whether a peer's training of this round ends in NaN.
     pub(super) fn diverges(&self, at: usize, round: Round) -> bool {
-        let is_restored = |chain: &ChainState| chain.charter().passed().iter().any(|one| one.restore.is_some());
+        let is_restored = |chain: &ChainState| chain.charter.passed().iter().any(|one| one.restore.is_some());
         self.users.script.diverges_in.is_some_and(|from| round.0 >= from)
             && !self.users.script.spared.contains(&at)
             && !self.chain(at).is_some_and(is_restored)
@@ -190,7 +190,7 @@ impl World {
     /// Notes the settings with which a peer has made a contribution.
     pub(super) fn note_settings(&mut self, at: usize, blob: Hash) {
         if let Some(chain) = self.chain(at).filter(|_| !self.users.script.amendments.is_empty()) {
-            let last = chain.charter().passed().last().map(|last| last.id);
+            let last = chain.charter.passed().last().map(|last| last.id);
             self.users.trained_with.insert(blob, last);
         }
     }

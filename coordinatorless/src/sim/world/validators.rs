@@ -5,7 +5,6 @@ use crate::chain::ChainState;
 use crate::chain::audits::AuditTask;
 use crate::chain::ledger::Account;
 use crate::chain::trace_proof::{self, OpeningWindow};
-use crate::chain::validators::Validators;
 use crate::protocol::event::Event;
 use crate::protocol::step::Input;
 use crate::sim::adversary::audits::honest_finding;
@@ -42,7 +41,7 @@ impl World {
 
     /// Tells a validator that an audit has ended without a verdict. Its training waits for that.
     pub(super) fn drop_audit(&mut self, at: usize, subject: (Slot, PeerId, u8)) {
-        if Validators::exist(&self.genesis) {
+        if self.genesis.has_validators() {
             self.give(at, Input::AuditDropped(subject));
         }
     }

@@ -8,7 +8,6 @@ use crate::chain::audits::Claim;
 use crate::chain::trace_proof::{
     self, MAX_UNANSWERED, OpeningWindow, ReplayCommitment, TRACE_TIMEOUT, TraceCheck, TraceRequest, TraceResponse,
 };
-use crate::chain::validators::Validators;
 use crate::protocol::event::{EncodedUpdate, Event};
 use crate::sim::adversary::audits;
 use crate::types::*;
@@ -63,7 +62,7 @@ impl World {
     }
 
     fn batch_tokens(&self, at: usize, round: Round) -> u64 {
-        let charter = self.chain(at).map(|chain| chain.charter()).unwrap_or_default();
+        let charter = self.chain(at).map(|chain| chain.charter.clone()).unwrap_or_default();
         charter.batch_tokens(&self.config, round)
     }
 
@@ -80,7 +79,7 @@ impl World {
             .map_or(BLOB_BYTES, |traffic| traffic.lines.contribution_bytes);
         let is_sliced = self
             .chain(at)
-            .is_some_and(|chain| chain.slicing(&self.config).is_some());
+            .is_some_and(|chain| chain.view(&self.config).slicing().is_some());
         let (shards, blob) = self.cut(Hash::of(&seed), len, is_sliced);
         let tokens = done * self.batch_tokens(at, task.round);
         let peer = &mut self.peers[at];
@@ -126,7 +125,7 @@ impl World {
         let round = task.work.round;
         let is_late = task.draw == 0 && chain.agreed.round > round;
         let is_running = |of: usize| self.peers[of].state.is_some();
-        if Validators::exist(chain) {
+        if chain.has_validators() {
             return self.request_opening_in(SECOND / 20, at, task, window);
         }
         if is_late && !self.processes(&task.contribution.member).any(is_running) {
@@ -143,7 +142,7 @@ impl World {
             return;
         };
         let round = chain.agreed.round;
-        if Validators::exist(chain) {
+        if chain.has_validators() {
             return self.fetch_opening(at, task, window);
         }
         let member = task.contribution.member;
@@ -234,9 +233,10 @@ impl World {
             return Some(self.now);
         }
         let time = steps.saturating_mul(self.batch_time(at));
-        let left = self
-            .chain(at)?
-            .records_left(&self.config, task)
+        let chain = self.chain(at)?;
+        let left = chain
+            .audits
+            .records_left(chain.view(&self.config), task)
             .saturating_mul(micros(self.config.timing.train_secs));
         if self.free_from(at).saturating_add(time) > self.now + left {
             return None;
@@ -268,8 +268,8 @@ impl World {
         };
         let keys = peer.keys.clone();
         let claim = match verdict.draw {
-            0 => chain.auditable(slot.round).and_then(|open| open.claim(&member)),
-            _ => chain.dispute(verdict).map(|open| &open.claim),
+            0 => chain.audits.auditable(slot.round).and_then(|open| open.claim(&member)),
+            _ => chain.audits.dispute(verdict).map(|open| &open.claim),
         };
         let Some(claim) = claim.filter(|_| chain.agreed.branch == slot.branch) else {
             return;

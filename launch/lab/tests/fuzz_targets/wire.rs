@@ -13,17 +13,27 @@ use libfuzzer_sys::fuzz_target;
 
 /// The kinds of messages, each with the name that goes into its signature, as in `coordinatorless::wire`. Other kinds
 /// are refused before the signature is checked.
-const KINDS: [(u8, &str); 10] = [
+const KINDS: [(u8, &str); 20] = [
     (1, "commit"),
     (2, "have"),
     (3, "proposal"),
     (4, "vote"),
-    (5, "join"),
     (6, "leave"),
     (7, "verdict"),
     (8, "regroup"),
     (9, "evidence"),
     (10, "speed"),
+    (11, "join"),
+    (12, "signature"),
+    (13, "amendment"),
+    (14, "ballot"),
+    (15, "name"),
+    (16, "request"),
+    (17, "sum"),
+    (18, "opinion"),
+    (19, "report"),
+    (20, "application"),
+    (21, "roster"),
 ];
 
 fuzz_target!(|bytes: &[u8]| {

@@ -7,7 +7,6 @@ use clap::Args;
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::guests::GuestList;
 use coordinatorless::config::RunConfig;
-use coordinatorless::internal::Validators;
 use coordinatorless::pass::{Invitation, Terms, unix_time};
 use coordinatorless::store::Store;
 use coordinatorless::ticket::Ticket;
@@ -100,8 +99,8 @@ pub fn run(args: &InviteArgs) -> Result<()> {
     let ticket: Ticket = peer.ticket()?.parse()?;
     let keys = dir.key()?;
     let (state, config) = last_state(&dir)?;
-    let Some(list) = state.passes(&config) else {
-        return Err(usage(match state.is_open(&config) {
+    let Some(list) = state.guests.passes(state.view(&config)) else {
+        return Err(usage(match state.view(&config).is_open() {
             true => {
                 "this open run has no inviters, so everybody takes its entry test; to give passes, propose --set inviters=ID"
             }
@@ -138,8 +137,8 @@ pub fn run(args: &InviteArgs) -> Result<()> {
     }
     println!("{ticket}");
     tell_options(&peer.settings);
-    let effect = match state.is_open(&config) {
-        true if Validators::exist(&state) => "its holders skip the entry test",
+    let effect = match state.view(&config).is_open() {
+        true if state.has_validators() => "its holders skip the entry test",
         true => "its holders skip the entry test, and vote without an audit",
         false => "it opens the run's text and model",
     };

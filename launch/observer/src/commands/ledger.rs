@@ -179,7 +179,7 @@ pub fn verify(dir: &PeerDir) -> Result<Verified> {
             record,
             ledger_root: last.ledger_root,
             base: Round(0),
-            accounts: last.ledger.accounts,
+            accounts: last.ledger.accounts().cloned().collect(),
         });
     }
     let (agreed, records) = (dir.agreed_config()?, records_to_verify(dir)?);
@@ -208,7 +208,7 @@ pub fn verify(dir: &PeerDir) -> Result<Verified> {
         base,
         record: state.agreed.record,
         ledger_root: state.stored_roots()[1],
-        accounts: state.ledger.members().cloned().collect(),
+        accounts: state.ledger.accounts().cloned().collect(),
     })
 }
 

@@ -185,7 +185,7 @@ fn describe_offer(args: &OfferArgs, dir: &PeerDir) -> Result<(Offer, u128)> {
         amount: args.amount,
         latest,
         settled: settled.collect(),
-        ticket: args.ticket.published(dir, run, state.is_open(&config))?,
+        ticket: args.ticket.published(dir, run, state.view(&config).is_open())?,
     };
     Ok((offer, cost(points, args.price)))
 }

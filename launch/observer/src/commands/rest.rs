@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
-use coordinatorless::internal::Validators;
 use coordinatorless::store::Store;
 
 use crate::events::{Diagnosed, Status, StatusFile, now};
@@ -59,7 +58,7 @@ pub fn run(args: &RestArgs) -> Result<()> {
     }
     let is_validator = || {
         let (chain, me) = (newest_state(&Store::open_read_only(dir.path())?)?, dir.key()?.id());
-        anyhow::Ok(chain.is_some_and(|chain| Validators::include(&chain, &me)))
+        anyhow::Ok(chain.is_some_and(|chain| chain.is_validator(&me)))
     };
     // A peer that is still joining has no records.
     if secs > 0.0 && is_validator().unwrap_or(false) {

@@ -65,7 +65,10 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
     let mut found = find(&agreed.settings, first, &records.store, round, member)?;
     let data = RoundData::open(dir, &agreed, fetch.then(|| found.likely()))?;
     let source = data.model_after(&records.store, found.order.work.round.previous(), round)?;
-    let (commit, slicing) = (&found.order.contribution.commit, found.before.slicing(&agreed.settings));
+    let (commit, slicing) = (
+        &found.order.contribution.commit,
+        found.before.view(&agreed.settings).slicing(),
+    );
     let shards = data.shards(commit, slicing).with_context(|| {
         format!(
             "the contribution of {} to round {round}",

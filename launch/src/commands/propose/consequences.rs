@@ -5,7 +5,6 @@ use coordinatorless::chain::ChainState;
 use coordinatorless::chain::amendments::Amendment;
 use coordinatorless::config::RunConfig;
 use coordinatorless::config::steering::{SteeringConfig, keys};
-use coordinatorless::internal::Validators;
 use coordinatorless::types::PeerId;
 use observer::output::count;
 use observer::validators::tolerance;
@@ -41,7 +40,7 @@ impl Change<'_> {
         lines.extend(self.for_run(&new));
         lines.extend(self.for_members(&self.old.to_typed().steering, &self.new.to_typed().steering));
         lines.extend(self.for_validators());
-        if self.amendment.needs_votes_by_hand() && !Validators::exist(self.chain) {
+        if self.amendment.needs_votes_by_hand() && !self.chain.has_validators() {
             lines.push("no peer follows stewards in this: each member must vote with `murmur vote`".to_owned());
         }
         Ok(lines)
@@ -49,12 +48,12 @@ impl Change<'_> {
 
     /// The number of the next round, without those of pauses.
     fn round(&self) -> u64 {
-        self.chain.charter().training_round(self.chain.agreed.round.next())
+        self.chain.charter.training_round(self.chain.agreed.round.next())
     }
 
     /// The number of members for which the next round is made.
     fn size(&self) -> u64 {
-        self.chain.charter().size(self.chain.agreed.round.next())
+        self.chain.charter.size(self.chain.agreed.round.next())
     }
 
     /// The tokens in the model after the amendment.
@@ -235,7 +234,11 @@ impl Change<'_> {
     }
 
     fn for_validators(&self) -> Vec<String> {
-        let Some(present) = Validators::of(self.chain).filter(|_| self.amendment.sets(keys::VALIDATORS)) else {
+        let Some(present) = self
+            .chain
+            .validators()
+            .filter(|_| self.amendment.sets(keys::VALIDATORS))
+        else {
             return Vec::new();
         };
         let new = self.new.to_typed().steering.validators;
@@ -354,7 +357,7 @@ mod tests {
         plan.is_private = true;
         let old = &plan.draft().unwrap();
         let chain = &ChainState::genesis_of(old.id(), old);
-        let mut amendment = Amendment::new(chain, old, PeerId::default(), String::new());
+        let mut amendment = Amendment::new(chain.view(old), PeerId::default(), String::new());
         amendment.set = Vec::from_iter(values::read(&[set.to_owned()], old, &[]).unwrap());
         check(&Change {
             chain,

@@ -100,10 +100,10 @@ impl TextArgs {
         } = Signer::open(signer)?;
         drop(store);
         // The caller refuses this key.
-        if !chain.may_propose(&first, &keys.id()) {
+        if !chain.view(&first).may_propose(&keys.id()) {
             return Ok(change);
         }
-        let (mix, next) = (chain.typed_settings(&first).mix.clone(), chain.agreed.next_batch);
+        let (mix, next) = (chain.typed_settings(&first).mix.clone(), chain.batches.next_batch());
         if let Some(from) = self.from_batch.filter(|from| *from < next) {
             return Err(usage(format!(
                 "--from-batch {from}: at least {next}, because the batches before it are assigned"
@@ -122,7 +122,8 @@ impl TextArgs {
             let before = mix.start_of(from).saturating_mul(first.data.seq_len.into());
             let later = before.saturating_sub(mix.start_of(next).saturating_mul(first.data.seq_len.into()));
             let rest = chain
-                .end_tokens(&first)
+                .typed_settings(&first)
+                .end_tokens
                 .map(|end| end.saturating_sub(chain.model_tokens()).saturating_sub(later));
             let demand = Demand {
                 // A run that has all its tokens takes the whole text, since it will get a later end.

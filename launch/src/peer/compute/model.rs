@@ -391,7 +391,10 @@ impl AgreedModel {
         }
         let (config, chain) = (&setup.context.config, setup.status.borrow().as_ref()?.chain.clone());
         let own = |tokens: u64| tokens.saturating_sub(config.inherited_tokens()).max(1) as f64;
-        let by_tokens = chain.end_tokens(config).map(|end| own(chain.model_tokens()) / own(end));
+        let by_tokens = chain
+            .typed_settings(config)
+            .end_tokens
+            .map(|end| own(chain.model_tokens()) / own(end));
         let by_rounds = setup
             .last_round
             .map(|last| record.slot.round.0 as f64 / last.max(1) as f64);

@@ -79,7 +79,7 @@ pub(in crate::peer) async fn leave_if_refused(
         let Some(chain) = chain else { continue };
         // The weights may be out of date while records arrive. A peer that went on alone makes its own records.
         let has_records =
-            round.replace(chain.agreed.round) != Some(chain.agreed.round) && chain.agreed.contested.is_none();
+            round.replace(chain.agreed.round) != Some(chain.agreed.round) && chain.authority.contested().is_none();
         let refusal = verdict(&chain, &config, net.id(), net.refusals(), &net.connected()).filter(|_| !has_records);
         secs = refusal.map_or(0, |_| secs + 1);
         if let Some(refusal) = refusal.filter(|_| secs >= REFUSED_SECS) {
@@ -107,15 +107,15 @@ fn verdict(
     }
     let own = chain.guest_list(config)?.check_peer(&me);
     let admits = |id: &PeerId| connected.contains(id) && refusals.iter().all(|one| one.0 != *id);
-    if own != Err(Refusal::Removed) && chain.agreed.weights.iter().any(|(id, _)| admits(id)) {
+    if own != Err(Refusal::Removed) && chain.votes.weights().iter().any(|(id, _)| admits(id)) {
         return None;
     }
     // If the chain has admitted this peer, a member that asks for a pass only lacks records.
     if own != Err(Refusal::NoPass) {
         refusals.retain(|(_, refusal)| *refusal == Refusal::Removed);
     }
-    let earlier = chain.agreed.contested.as_ref().map(|contested| &contested.weights);
-    std::iter::once(&chain.agreed.weights)
+    let earlier = chain.authority.contested().map(|contested| &contested.weights[..]);
+    std::iter::once(chain.votes.weights())
         .chain(earlier)
         .find_map(|weights| {
             let refused = |(id, weight): &(PeerId, u64)| Some((*weight, refusals.iter().find(|one| one.0 == *id)?.1));

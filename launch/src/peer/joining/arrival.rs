@@ -60,7 +60,7 @@ pub async fn calling<T>(
 /// Returns the voters to call. Trusted and heavy ones come first, because their tickets are the ones that get posted.
 fn hosts(node: &NodeStatus) -> Vec<PeerId> {
     let mut voters = node.weights.clone();
-    voters.sort_by_cached_key(|(id, weight)| (node.chain.is_stranger(id), Reverse(*weight)));
+    voters.sort_by_cached_key(|(id, weight)| (node.chain.members.is_stranger(id), Reverse(*weight)));
     voters.into_iter().map(|(id, _)| id).collect()
 }
 

@@ -3,7 +3,6 @@
 use anyhow::Result;
 use coordinatorless::chain::ChainState;
 use coordinatorless::config::NO_PAYOUT_ADDRESS;
-use coordinatorless::internal::Validators;
 use observer::allowance::clock_in_words;
 use observer::events::now;
 use observer::output::{Progress, usage};
@@ -21,7 +20,7 @@ pub fn check_options(peer: &OpenPeer, invocation: &Invocation) -> Result<()> {
     let (agreed, me) = (peer.dir.agreed_config()?, peer.keys.id());
     let chain = newest_state(&peer.store)?.unwrap_or_else(|| ChainState::genesis_of(agreed.id(), &agreed.settings));
     let local = &peer.local;
-    let is_validator = Validators::include(&chain, &me) && !chain.has_ended(&agreed.settings);
+    let is_validator = chain.is_validator(&me) && !chain.has_ended(&agreed.settings);
     if let Some(option) = unfit_option(local).filter(|_| is_validator) {
         peer.dir.write_own_settings(&OwnSettings {
             no_training: None,
@@ -33,7 +32,7 @@ pub fn check_options(peer: &OpenPeer, invocation: &Invocation) -> Result<()> {
             "{option}: this peer is a validator, so the run needs its votes and audits at all times. Start it without this option, or first replace it with murmur propose --set validators=ID,ID,ID,ID"
         )));
     }
-    if local.is_server() && chain.is_heavy(&agreed.settings, &me) && !chain.is_trained(&agreed.settings) {
+    if local.is_server() && chain.deciders(&agreed.settings).is_heavy(&me) && !chain.is_trained(&agreed.settings) {
         peer.dir.write_own_settings(&OwnSettings {
             no_training: None,
             ..local.clone()

@@ -89,7 +89,8 @@ impl OpenPeer {
         let me = self.keys.id();
         let config = self.dir.run_config()?;
         let has_met_others = stored_addresses(self.dir.path()).iter().any(|other| other.id != me);
-        Ok(has_met_others && newest_state(&self.store)?.is_some_and(|chain| chain.holds_last_votes(&config, &me)))
+        Ok(has_met_others
+            && newest_state(&self.store)?.is_some_and(|chain| chain.deciders(&config).holds_last_votes(&me)))
     }
 
     /// Whether this peer has created its run alone, and has not worked in it yet.

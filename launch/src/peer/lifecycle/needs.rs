@@ -1,7 +1,7 @@
 //! Tells the user of a peer that has signed off what the other members still need from it.
 
+use coordinatorless::chain::Authority;
 use coordinatorless::config::RunConfig;
-use coordinatorless::internal::{Deciders, Validators};
 use coordinatorless::node::NodeStatus;
 use coordinatorless::types::PeerId;
 use observer::names::label;
@@ -30,7 +30,7 @@ pub fn warn(shared: &Shared<'_>, last: &NodeStatus) {
             count(copies.blocks, "block")
         );
     }
-    if let Some(all) = Validators::of(&last.chain).filter(|_| Validators::include(&last.chain, &me)) {
+    if let Some(all) = last.chain.validators().filter(|_| last.chain.is_validator(&me)) {
         let effect = match all.awaited(|id| *id != me && last.alive.contains(id)).is_empty() {
             true => "survives one fault fewer",
             false => "waits",
@@ -41,8 +41,8 @@ pub fn warn(shared: &Shared<'_>, last: &NodeStatus) {
     }
     // In a rest, such a peer stands by.
     if reason != Reason::Schedule && is_awaited(last, config, &me) {
-        let advice = match last.chain.deciders() {
-            Deciders::Friends(_) if shared.trains() => {
+        let advice = match last.chain.authority {
+            Authority::Friends(_) if shared.trains() => {
                 ". To take turns, keep `murmur join --no-training` running on a computer that stays on"
             }
             _ => "",
@@ -51,7 +51,7 @@ pub fn warn(shared: &Shared<'_>, last: &NodeStatus) {
             "this peer keeps the run's votes, because no other member could take them. The others wait until it runs again{advice}"
         );
     }
-    if let Some(id) = caretaker(last).filter(|id| *id != me) {
+    if let Some(id) = caretaker(last, config).filter(|id| *id != me) {
         tracing::warn!(
             "the serving peer {} keeps the run's votes, and signs its payouts. Training waits while that peer is offline, so keep it running, and keep its directory",
             label(id, None)
@@ -60,17 +60,18 @@ pub fn warn(shared: &Shared<'_>, last: &NodeStatus) {
 }
 
 /// Returns the serving peer that has the votes, if no worker has any.
-fn caretaker(last: &NodeStatus) -> Option<PeerId> {
+fn caretaker(last: &NodeStatus, config: &RunConfig) -> Option<PeerId> {
     let chain = &last.chain;
-    let [(id, _)] = chain.agreed.weights[..] else {
+    let [(id, _)] = chain.votes.weights()[..] else {
         return None;
     };
-    (chain.agreed.tokens > 0 && chain.has_nominal_votes()).then_some(id)
+    (chain.batches.tokens() > 0 && chain.view(config).has_nominal_votes()).then_some(id)
 }
 
 /// Whether the member `me` has the last votes of a run that has other members, or has had other workers.
 fn is_awaited(last: &NodeStatus, config: &RunConfig, me: &PeerId) -> bool {
     let chain = &last.chain;
-    let mut others = chain.ledger.members().filter(|account| account.id != *me);
-    chain.holds_last_votes(config, me) && others.any(|account| account.tokens > 0 || chain.is_active(&account.id))
+    let mut others = chain.ledger.accounts().filter(|account| account.id != *me);
+    chain.deciders(config).holds_last_votes(me)
+        && others.any(|account| account.tokens > 0 || chain.is_active(&account.id))
 }

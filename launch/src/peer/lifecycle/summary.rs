@@ -125,7 +125,7 @@ fn must_have_usable_model(shared: &Shared<'_>, chain: &ChainState, ruin: Option<
 fn must_not_be_stranded(shared: &Shared<'_>, chain: &ChainState) -> Result<()> {
     let config = &shared.context.config;
     let stays = |trained: Round| shared.machine.invocation.last_round.is_none_or(|last| last > trained.0);
-    if chain.is_trained(config) && chain.idle_after(config).is_some_and(stays) {
+    if chain.is_trained(config) && chain.view(config).idle_after().is_some_and(stays) {
         return Err(anyhow!(
             "training is complete, but too few members have answered to make the points final. {ASK_THE_OTHERS}"
         ));

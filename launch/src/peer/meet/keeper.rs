@@ -98,7 +98,7 @@ impl Keeper {
         let has_model = status
             .model
             .is_some_and(|(round, _)| round.next() >= chain.agreed.round);
-        if has_model && (chain.is_active(&me) || chain.is_former_member(&me)) {
+        if has_model && (chain.is_active(&me) || chain.members.is_former(&me)) {
             return of(chain);
         }
         let earlier = self
@@ -114,7 +114,7 @@ impl Keeper {
 
     fn write(&self, status: &NodeStatus, ticket: &Ticket) -> Result<()> {
         // The pass comes first, because a task joins as soon as it finds a ticket.
-        if let Some(list) = status.chain.passes(&self.config) {
+        if let Some(list) = status.chain.guests.passes(status.chain.view(&self.config)) {
             self.folder.invite(&list, &self.keys, ticket)?;
         }
         self.folder.tickets().write(self.keys.id(), ticket)
@@ -151,7 +151,11 @@ impl Reader {
             tokio::time::sleep(others::pause(count)).await;
             let Some(now) = status.borrow().clone() else { continue };
             let agreed = &now.chain.agreed;
-            let mut members = agreed.members.iter().filter(|member| now.chain.is_active(&member.id));
+            let mut members = now
+                .chain
+                .members
+                .iter()
+                .filter(|member| now.chain.is_active(&member.id));
             let is_calm = now.chain.is_active(&self.net.id()) && members.all(|member| now.alive.contains(&member.id));
             if is_calm && last.is_some_and(|last| last.elapsed() < READ_EVERY) {
                 continue;

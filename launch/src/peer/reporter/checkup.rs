@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coordinatorless::config::TimingConfig;
-use coordinatorless::internal::Validators;
 use coordinatorless::names::Names;
 use coordinatorless::net::{DialError, Net, stored_addresses};
 use coordinatorless::node::{NodeStatus, Straggler};
@@ -163,7 +162,7 @@ impl Checkup {
             all.list.extend(self.of_others(node, &facts, waiting));
             // A server with the votes decides no round until a worker comes.
             let is_caretaker =
-                self.place == Place::Server && node.chain.holds_last_votes(&self.context.config, &self.me);
+                self.place == Place::Server && node.chain.deciders(&self.context.config).holds_last_votes(&self.me);
             all.list.extend(self.pace.judge(signs, now).filter(|_| !is_caretaker));
         } else {
             all.list.extend(self.of_missing_updates(Cause::Stalled));
@@ -282,7 +281,7 @@ impl Checkup {
         let agreed = &node.chain.agreed;
         let mut all = Conditions::default();
         let mut health = all.diagnosis();
-        all.troubles = learning.judge(agreed.tokens, &mut health);
+        all.troubles = learning.judge(node.chain.batches.tokens(), &mut health);
         if health.cause != Cause::Healthy {
             all.list.push(Kind::Diverged.with(health.cause, health.text));
         } else if !health.text.is_empty() {
@@ -291,8 +290,8 @@ impl Checkup {
         self.verdicts.count(
             &self.context.config.verification,
             agreed.round,
-            &agreed.auditable_rounds,
-            Validators::of(&node.chain),
+            node.chain.audits.rounds(),
+            node.chain.validators(),
         );
         if let Some(text) = self.verdicts.trouble() {
             all.list.push(Kind::FewVerdicts.harmless(text));
@@ -310,7 +309,7 @@ impl Checkup {
         // Heartbeats may be late on a full line.
         let has_waited = self.unhindered_at.max(self.pace.moved_at()).elapsed() >= ANSWER_TIME;
         let config = &self.context.config;
-        (has_waited && (self.place != Place::Server || Validators::exist(&node.chain)))
+        (has_waited && (self.place != Place::Server || node.chain.has_validators()))
             .then(|| votes::waiting(node, config, &self.me, &awaited, self.dir.path()))
     }
 

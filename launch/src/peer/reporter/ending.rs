@@ -1,5 +1,6 @@
 //! The health of a peer that does not train: its run is paused or has finished training, or has removed it.
 
+use coordinatorless::chain::ending;
 use std::path::Path;
 
 use coordinatorless::chain::ending::Phase;
@@ -52,7 +53,8 @@ pub fn health(node: &NodeStatus, config: &RunConfig, lacks_votes: bool, dir: &Pa
         }
         Phase::Auditing => "finish their audits".to_owned(),
         Phase::Waiting if is_short_of_members(node) => {
-            let secs = node.chain.waiting_rounds(config) as f64 * node.chain.typed_settings(config).timing.collect_secs;
+            let secs = ending::waiting_rounds(node.chain.view(config)) as f64
+                * node.chain.typed_settings(config).timing.collect_secs;
             format!("wait up to {} for absent members", time(secs))
         }
         _ => "sign the final points".to_owned(),
@@ -96,7 +98,7 @@ pub fn of_removed(node: &NodeStatus, config: &RunConfig, me: &PeerId) -> Option<
 }
 
 fn is_short_of_members(node: &NodeStatus) -> bool {
-    let agreed = &node.chain.agreed;
+    let chain = &node.chain;
     let is_absent = |member| !node.alive.contains(member);
-    agreed.contested.is_some() || agreed.statements.voters.iter().any(|voter| is_absent(&voter.member))
+    chain.authority.contested().is_some() || chain.statements.voters().iter().any(|voter| is_absent(&voter.member))
 }

@@ -15,9 +15,10 @@ pub struct Length {
 
 impl Length {
     pub fn follow(&mut self, chain: &ChainState, config: &RunConfig) {
-        let trained = chain.idle_after(config).filter(|_| chain.is_trained(config));
+        let trained = chain.view(config).idle_after().filter(|_| chain.is_trained(config));
         let tokens = chain
-            .end_tokens(config)
+            .typed_settings(config)
+            .end_tokens
             .map(|end| end.saturating_sub(chain.model_tokens()));
         self.remaining = tokens.map(|tokens| (trained.unwrap_or(chain.agreed.round).0, tokens));
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use coordinatorless::chain::{Agreed, ChainState};
+use coordinatorless::chain::{Batches, ChainState};
 use coordinatorless::config::mix::{Mix, Portions};
 use coordinatorless::types::Hash;
 use observer::peer_dir::PeerDir;
@@ -47,17 +47,17 @@ impl SetReport {
             let present = chain.settings(&context.config);
             context.sets().follow_mirrors(&present.data.mirrors, &context.text);
             let mix = context.sets().follow(present.to_typed().mix, &context.text);
-            self.write(dir, &mix, agreed, context.config.data.seq_len);
+            self.write(dir, &mix, &chain.batches, context.config.data.seq_len);
         }
     }
 
-    fn write(&mut self, dir: &PeerDir, mix: &Mix, agreed: &Agreed, seq_len: u32) {
-        let (_, weights) = mix.stage(agreed.next_batch);
+    fn write(&mut self, dir: &PeerDir, mix: &Mix, batches: &Batches, seq_len: u32) {
+        let (_, weights) = mix.stage(batches.next_batch());
         let has_several = mix.further_portions().next().is_some();
         let total: u32 = weights.values().sum();
-        let mut read = mix.given(agreed.next_batch);
+        let mut read = mix.given(batches.next_batch());
         // Batches that wait for another attempt were assigned, but not read.
-        for range in &agreed.retry_queue {
+        for range in batches.retry_queue() {
             let before = mix.given(range.start);
             for (name, after) in mix.given(range.start.saturating_add(range.len)) {
                 let waiting = after - before.get(&name).unwrap_or(&0);

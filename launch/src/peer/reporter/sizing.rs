@@ -12,7 +12,7 @@ pub(super) struct Sizing(Option<(u64, usize, usize)>);
 impl Sizing {
     /// Returns a sentence if the round after `chain` has other slices, or another size and another k.
     pub fn follow(&mut self, context: &RunContext, chain: &ChainState) -> Option<String> {
-        let (charter, next) = (chain.charter(), chain.agreed.round.next());
+        let (charter, next) = (&chain.charter, chain.agreed.round.next());
         let (old_size, old_slices, old_k) = self.0.unwrap_or((FIRST_SIZE, 0, context.training.compression.k));
         let slices = charter
             .slicing(&context.config, next)

@@ -124,7 +124,7 @@ pub fn points(ledger: &Ledger, id: &PeerId) -> u128 {
 
 /// `is_idle`: the run waits for members, is paused, or has finished training.
 pub fn members(node: &NodeStatus, is_idle: bool) -> Vec<MemberStatus> {
-    let (agreed, ledger) = (&node.chain.agreed, &node.chain.ledger);
+    let ledger = &node.chain.ledger;
     let total: u64 = node.weights.iter().map(|(_, weight)| weight).sum();
     let weight = |id: &PeerId| {
         node.weights
@@ -132,7 +132,8 @@ pub fn members(node: &NodeStatus, is_idle: bool) -> Vec<MemberStatus> {
             .find(|(voter, _)| voter == id)
             .map_or(0, |(_, weight)| *weight)
     };
-    let members = agreed
+    let members = node
+        .chain
         .members
         .iter()
         .filter(|member| member.status == members::MemberStatus::Active);

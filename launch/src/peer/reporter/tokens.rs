@@ -35,7 +35,7 @@ impl ModelTokens {
             Some((hash, tokens)) if hash == record.hash() => (round, tokens),
             Some((hash, tokens)) if hash == record.parent => (round.previous(), tokens),
             _ => match self.store.state_at_or_below(round)? {
-                Some((at, bytes)) => (at, ChainState::from_bytes(&bytes)?.agreed.tokens),
+                Some((at, bytes)) => (at, ChainState::from_bytes(&bytes)?.batches.tokens()),
                 None => (Round(0), context.config.inherited_tokens()),
             },
         };

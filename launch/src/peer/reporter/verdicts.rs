@@ -3,9 +3,9 @@
 //! An auditor stays silent if rounding moves a round too far, or if its replays take too long. No record shows that. But
 //! all peers know how many verdicts the audit rate promises.
 
+use coordinatorless::chain::Validators;
 use coordinatorless::chain::audits::AuditableRound;
 use coordinatorless::config::VerificationConfig;
-use coordinatorless::internal::Validators;
 use coordinatorless::types::Round;
 
 /// The peer judges each time that so many verdicts were due. Chance alone hardly ever leaves only a quarter of
@@ -31,7 +31,7 @@ impl Verdicts {
         verification: &VerificationConfig,
         now: Round,
         auditable: &[AuditableRound],
-        validators: Option<Validators<'_>>,
+        validators: Option<&Validators>,
     ) {
         let ends = |open: &&AuditableRound| now.0.saturating_sub(open.round.0) + 1 == verification.verdict_rounds;
         let Some(open) = auditable.iter().find(ends) else {

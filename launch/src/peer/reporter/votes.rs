@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::path::Path;
 
 use coordinatorless::chain::ChainState;
+use coordinatorless::chain::Validators;
 use coordinatorless::config::{QuorumLoss, RunConfig};
-use coordinatorless::internal::Validators;
 use coordinatorless::names::Names;
 use coordinatorless::node::NodeStatus;
 use coordinatorless::types::PeerId;
@@ -37,7 +37,7 @@ impl Voters {
     }
 
     fn of_deciders(chain: &ChainState, config: &RunConfig, is_meant: impl Fn(&PeerId) -> bool) -> Self {
-        Self::of(&chain.deciders().weights(config), is_meant)
+        Self::of(&chain.deciders(config).weights(), is_meant)
     }
 
     fn hold_half(&self) -> bool {
@@ -62,14 +62,14 @@ impl Voters {
 
 /// Says that the peer `me` waits for the `awaited` voters, and what its user can do.
 pub fn waiting(node: &NodeStatus, config: &RunConfig, me: &PeerId, awaited: &[PeerId], dir: &Path) -> String {
-    if Validators::exist(&node.chain) {
+    if node.chain.has_validators() {
         return waiting_for_validators(awaited, dir);
     }
     let who = Voters::of(&node.weights, |id| awaited.contains(id)).in_words(dir);
     let text = format!(
         "This peer waits for {who}, and does not train, because its work might not count. They may rest, may have ended the run, or may be out of this computer's reach. Keep this peer running, and ask them to start theirs (murmur join)."
     );
-    let is_known = node.chain.is_active(me) || node.chain.is_former_member(me);
+    let is_known = node.chain.is_active(me) || node.chain.members.is_former(me);
     match is_known && config.membership.on_quorum_loss != QuorumLoss::Halt {
         true => format!(
             "{text} If they are gone for good, start this peer with: murmur join --go-on-alone --dir {}",
@@ -93,21 +93,22 @@ fn all_in_words(ids: &[PeerId], dir: &Path) -> String {
 
 /// Says why the peer `me` may begin no training in a round, if it is a validator.
 pub fn idle_validator(chain: &ChainState, me: &PeerId) -> Option<&'static str> {
-    let all = Validators::of(chain).filter(|_| Validators::include(chain, me))?;
-    Some(match all.is_discredited(me) {
-        true => "the others have found faults of this validator, and a convicted one gets no steps",
-        false => "this validator was catching up or auditing, and trains only in its spare time",
-    })
+    chain
+        .is_validator(me)
+        .then(|| match Validators::is_discredited(&chain.ledger, me) {
+            true => "the others have found faults of this validator, and a convicted one gets no steps",
+            false => "this validator was catching up or auditing, and trains only in its spare time",
+        })
 }
 
 /// Names the validators without which a run cannot decide, if it has not ended.
 pub fn lacking_validators(node: &NodeStatus, config: &RunConfig, dir: &Path) -> Option<String> {
-    let awaited = Validators::of(&node.chain)?.awaited(|id| node.alive.contains(id));
+    let awaited = node.chain.validators()?.awaited(|id| node.alive.contains(id));
     (!awaited.is_empty() && !node.chain.has_ended(config)).then(|| waiting_for_validators(&awaited, dir))
 }
 
 /// Names the validators that this peer does not hear, and says how many more the run can spare.
-fn silent_validators(all: Validators<'_>, node: &NodeStatus, dir: &Path) -> Option<Condition> {
+fn silent_validators(all: &Validators, node: &NodeStatus, dir: &Path) -> Option<Condition> {
     let silent = Vec::from_iter(all.ids().filter(|id| !node.alive.contains(id)));
     let risk = match (all.count() - silent.len()).checked_sub(all.quorum()) {
         None => "The run cannot decide without them.",
@@ -128,7 +129,7 @@ pub const LACKING_UPDATES: &str = "This peer waits for the run's last updates, a
 
 /// Returns the voters from before a minority's branch that have not joined it, if theirs could still replace it.
 fn rivals(chain: &ChainState) -> Option<Voters> {
-    let contested = chain.agreed.contested.as_ref()?;
+    let contested = chain.authority.contested()?;
     Some(Voters::of(&contested.weights, |id| !chain.is_active(id))).filter(Voters::hold_half)
 }
 
@@ -139,10 +140,10 @@ pub fn may_yield(chain: &ChainState) -> bool {
 
 /// Says why this peer's work may not count, if half of the votes are missing. In a run with validators, names the silent ones.
 pub fn doubt(node: &NodeStatus, dir: &Path) -> Option<Condition> {
-    if let Some(all) = Validators::of(&node.chain) {
+    if let Some(all) = node.chain.validators() {
         return silent_validators(all, node, dir);
     }
-    if let Some((rivals, contested)) = rivals(&node.chain).zip(node.chain.agreed.contested.as_ref()) {
+    if let Some((rivals, contested)) = rivals(&node.chain).zip(node.chain.authority.contested()) {
         return Some(Kind::Contested.harmless(format!(
             "This peer goes on without {}. If they continue the run elsewhere, the work here since round {} may be discarded. Ask them to start their peers while this one runs.",
             rivals.in_words(dir),

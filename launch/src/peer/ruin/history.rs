@@ -145,14 +145,14 @@ impl Losses {
 
     /// Returns the measurements that no rollback of `chain` has discarded.
     pub fn lineage(&self, context: &RunContext, chain: &ChainState) -> Lineage {
-        let (charter, mut models) = (chain.charter(), self.lock().0.clone());
-        models.retain(|one| is_ancestor(&charter, one.of.round));
+        let (charter, mut models) = (&chain.charter, self.lock().0.clone());
+        models.retain(|one| is_ancestor(charter, one.of.round));
         let warmup = chain.settings(&context.config).value("training.schedule.warmup_tokens");
         let warmup = warmup.and_then(|tokens| tokens.try_into::<u64>().ok());
         let warms_up = !chain.is_trained(&context.config) && warmup.is_some_and(|end| chain.model_tokens() < end);
         let worked = chain
-            .agreed
             .members
+            .all()
             .iter()
             .filter_map(|member| Some(member.work.last()?.0));
         let changed = worked.chain(charter.passed().last().map(|last| last.round)).max();
@@ -164,7 +164,10 @@ impl Losses {
         }
 
         // A text that has left the mix still counts. The run may return to an earlier one, which the model has forgotten.
-        let read = chain.typed_settings(&context.config).mix.given(chain.agreed.next_batch);
+        let read = chain
+            .typed_settings(&context.config)
+            .mix
+            .given(chain.batches.next_batch());
         lineage.keep_texts(|name| read.get(name).is_some_and(|sequences| *sequences > 0));
         lineage
     }

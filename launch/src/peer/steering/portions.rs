@@ -86,7 +86,7 @@ impl Need {
             .end_tokens
             .map(|end| end.saturating_sub(first.inherited_tokens()));
         let end = tokens.map(|tokens| tokens / u64::from(first.data.seq_len));
-        let next = chain.agreed.next_batch;
+        let next = chain.batches.next_batch();
         let has_own_sets = first.protocol < 19 && mix.set(&portion_name(2)).is_some();
         let need = |(name, _)| match name {
             MAIN if has_own_sets => Self::as_set(mix, next, end),
@@ -145,9 +145,10 @@ impl Need {
 
     /// Returns the voters whose portion the others accept: the founder, and then those that have joined first.
     pub fn readers(&self, chain: &ChainState, first: &RunConfig) -> Vec<PeerId> {
-        let is_voter =
-            |id: &PeerId| chain.agreed.weights.iter().any(|(voter, _)| voter == id) && chain.may_propose(first, id);
-        let mut voters = Vec::from_iter(chain.agreed.members.iter().filter(|member| is_voter(&member.id)));
+        let is_voter = |id: &PeerId| {
+            chain.votes.weights().iter().any(|(voter, _)| voter == id) && chain.view(first).may_propose(id)
+        };
+        let mut voters = Vec::from_iter(chain.members.all().iter().filter(|member| is_voter(&member.id)));
         voters.sort_by_key(|member| {
             (
                 first.genesis.iter().all(|founder| founder.id != member.id),

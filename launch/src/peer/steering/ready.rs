@@ -10,7 +10,6 @@ use coordinatorless::chain::audits::sketched_steps;
 use coordinatorless::chain::charter::Restore;
 use coordinatorless::config::RunConfig;
 use coordinatorless::economics::{Assumptions, Economics};
-use coordinatorless::internal::Validators;
 use coordinatorless::journal::stored::Journal;
 use coordinatorless::net::Net;
 use coordinatorless::node::{fetch_restored, old_snapshots, snapshots};
@@ -45,7 +44,7 @@ pub fn check(
         chain.settings(first),
         chain.check_amendment(first, amendment).map_err(usage)?,
     );
-    if let Some(validators) = Validators::of(chain)
+    if let Some(validators) = chain.validators()
         && validators.nominees(amendment).contains(&dir.key()?.id())
         && let Some(option) = unfit_option(&dir.own_settings()?)
     {
@@ -105,7 +104,7 @@ pub fn model_after(round: Round, first: &RunConfig, chain: &ChainState, store: &
     if let Some(model) = Journal::new(store, first, chain.agreed.run).model(round)? {
         let tokens = model
             .tokens
-            .saturating_sub(chain.charter().discarded_tokens(round.next()));
+            .saturating_sub(chain.charter.discarded_tokens(round.next()));
         return Ok(Restore::new(round, model.root, model_len.unwrap_or(0), tokens));
     }
     let record = |at: Round| {
@@ -116,7 +115,7 @@ pub fn model_after(round: Round, first: &RunConfig, chain: &ChainState, store: &
         };
         anyhow::Ok(store.record(at)?.ok_or_else(lacking)?.record)
     };
-    let mut tokens = chain.agreed.tokens - chain.charter().discarded_tokens(round.next());
+    let mut tokens = chain.batches.tokens() - chain.charter.discarded_tokens(round.next());
     for later in round.next().0..=last.0 {
         tokens = tokens.saturating_sub(record(Round(later))?.work().map(|one| one.commit.tokens).sum());
     }

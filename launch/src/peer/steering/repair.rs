@@ -117,7 +117,7 @@ impl Repair {
     /// The disk fails, or this peer cannot describe the last good model.
     pub fn update(&mut self, setup: &Setup, node: &NodeStatus, open: &[Open]) -> Result<Vec<Hash>> {
         let (chain, first) = (&node.chain, &setup.context.config);
-        if !chain.typed_settings(first).steering.self_repair || !chain.takes_amendments(first) {
+        if !chain.typed_settings(first).steering.self_repair || !chain.statements.takes_amendments(chain.view(first)) {
             setup.steering.end_only_with(None);
             return Ok(Vec::new());
         }
@@ -129,7 +129,7 @@ impl Repair {
         let has_present = lineage.latest().is_some_and(|latest| latest.of.root == root);
         if chain.is_paused() {
             // The user must not read the ruined model's loss beside the restored model.
-            if !has_present && pause(&chain.charter()).is_some_and(|passed| passed.round.0 <= round) {
+            if !has_present && pause(&chain.charter).is_some_and(|passed| passed.round.0 <= round) {
                 self.look(present);
             }
             setup.steering.end_only_with(Some(root));
@@ -137,7 +137,7 @@ impl Repair {
         }
         let named = |one: &Open| Some((one.id, restored_by(&one.amendment, chain, first)?));
         let named: Vec<(Hash, Restore)> = open.iter().filter_map(named).collect();
-        let is_last = chain.idle_after(first).is_some_and(|trained| trained.0 <= round);
+        let is_last = chain.view(first).idle_after().is_some_and(|trained| trained.0 <= round);
         if !named.is_empty() && !is_last {
             lineage.second();
         }
@@ -192,7 +192,7 @@ impl Repair {
 
     /// Takes note of the chain, and of a task that has ended.
     fn follow(&mut self, chain: &ChainState) {
-        let (branch, round, tokens) = (chain.agreed.branch, chain.agreed.round.0, chain.agreed.tokens);
+        let (branch, round, tokens) = (chain.agreed.branch, chain.agreed.round.0, chain.batches.tokens());
         if self.since.is_none_or(|(known, _)| known != branch) && self.since.replace((branch, round)).is_some() {
             self.losses.forget_after(round);
         }
@@ -224,8 +224,8 @@ impl Repair {
         (lineage, verdict): (&Lineage, Verdict),
         named: &[(Hash, Restore)],
     ) -> Vec<Candidate> {
-        let (charter, named) = (chain.charter(), named.iter().map(|(_, model)| *model));
-        let is_of_lineage = |model: &Restore| is_ancestor(&charter, model.round.0);
+        let (charter, named) = (&chain.charter, named.iter().map(|(_, model)| *model));
+        let is_of_lineage = |model: &Restore| is_ancestor(charter, model.round.0);
         if verdict == Verdict::Sound {
             self.kept.clear();
             let reach = 2 * setup.context.config.storage.snapshot_rounds;
@@ -326,7 +326,7 @@ impl Repair {
         // The node takes a proposal a moment later, or never if 16 heavier members have one open.
         let sent = self.proposed.as_ref().and_then(|own| restored_by(own, chain, first));
         let is_sent = sent.is_some_and(|model| model.round.0 == good);
-        if (accepted.is_empty() || !is_patient) && !has_proposed && !is_sent && chain.may_propose(first, &me) {
+        if (accepted.is_empty() || !is_patient) && !has_proposed && !is_sent && chain.view(first).may_propose(&me) {
             let restore = ready::model_after(Round(good), first, chain, &setup.store)?;
             let mut amendment = remedy(chain, first, me, restore);
             // Peers keep one amendment for each author: the one that expires last.
@@ -346,7 +346,7 @@ impl Repair {
         let proposed = self.proposed.take().map(|own| own.id());
         let Some(own) = open
             .iter()
-            .find(|one| Some(one.id) == proposed && one.amendment.after == chain.charter().last_change_id())
+            .find(|one| Some(one.id) == proposed && one.amendment.after == chain.charter.last_change_id())
         else {
             return Ok(());
         };
@@ -366,7 +366,7 @@ async fn measure(requests: Sender<Request>, model: Option<Earlier>) {
 
 /// Returns whether the ballots that this peer knows are enough.
 fn can_pass(setup: &Setup, chain: &ChainState, open: &Open) -> bool {
-    chain.has_enough_ballots(&setup.context.config, &open.amendment, |id| {
-        open.ballots.get(id) == Some(&true)
-    })
+    chain
+        .deciders(&setup.context.config)
+        .has_enough_ballots(&open.amendment, |id| open.ballots.get(id) == Some(&true))
 }

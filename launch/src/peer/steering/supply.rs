@@ -48,10 +48,10 @@ impl Supply {
         let me = setup.keys.id();
         let is_voter = || {
             chain
-                .deciders()
-                .weights(first)
+                .deciders(first)
+                .weights()
                 .iter()
-                .chain(&chain.agreed.weights)
+                .chain(chain.votes.weights())
                 .any(|(id, _)| *id == me)
         };
         let mut all_accepted = Vec::new();
@@ -113,7 +113,7 @@ impl Supply {
 
     fn propose(&mut self, setup: &Setup, chain: &ChainState, open: &[Open], set: Vec<(String, String)>) -> Result<()> {
         let (first, me) = (&setup.context.config, setup.keys.id());
-        let mut new = Amendment::new(chain, first, me, REASON.to_owned());
+        let mut new = Amendment::new(chain.view(first), me, REASON.to_owned());
         new.set = set;
         let own = open
             .iter()

@@ -19,7 +19,7 @@ fn unchanged(settings: &RunConfig) -> Vec<(String, String)> {
 /// Returns the amendment that withdraws an open one. `first` are the settings of `run.toml`.
 pub fn withdrawal_of((id, author, expires): (Hash, PeerId, Round), first: &RunConfig, chain: &ChainState) -> Amendment {
     let reason = format!("withdraws amendment {}, and needs no vote", id.short());
-    let mut amendment = Amendment::new(chain, first, author, reason);
+    let mut amendment = Amendment::new(chain.view(first), author, reason);
     amendment.set = unchanged(&chain.settings(first));
     amendment.expires = expires.next();
     amendment.earliest = amendment.expires;

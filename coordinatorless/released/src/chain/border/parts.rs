@@ -13,7 +13,7 @@ use crate::chain::money::standing::Standing;
 use crate::chain::open::budget::Draw;
 use crate::chain::open::juries::Jury;
 use crate::chain::open::schedule::Schedule;
-use crate::chain::open::trust::{Efforts, ExportedEfforts};
+use crate::chain::open::trust::Efforts;
 use crate::chain::open::waivers::Waivers;
 use crate::chain::state::ChainState;
 use crate::chain::steering::charter::Charter;
@@ -91,13 +91,6 @@ impl Ledger {
     /// Undoes [`Self::set_settled`].
     pub(in crate::chain) fn clear_settled(&mut self) {
         self.discard(&Part::Settled.id());
-    }
-
-    /// Drops the audits from the efforts, because they give no weight in protocol 21.
-    pub(in crate::chain) fn export_efforts(&mut self) {
-        if let Some(Efforts { tested_in, tested, .. }) = self.efforts() {
-            self.open(Part::Efforts.id()).address = annex::encode(&ExportedEfforts { tested_in, tested });
-        }
     }
 
     fn part<T: Canonical>(&self, part: Part) -> Result<Option<T>, WireError> {

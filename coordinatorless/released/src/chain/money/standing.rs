@@ -43,11 +43,11 @@ const PENALTY_TIMES: u64 = 4;
 /// The part of an account that concerns breaks.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Standing {
-    id: PeerId,
+    pub id: PeerId,
     /// The number of breaks in which audits were excused.
     pub excused: u64,
     /// Identifies the stay before the last of these breaks: its last round with work, or in protocol 17 its first round.
-    excused_stay: Option<Round>,
+    pub excused_stay: Option<Round>,
     /// The member's `confirmed_tokens` when the chain last forgot the member.
     pub confirmed_tokens: u64,
 }

@@ -45,13 +45,6 @@ pub(crate) struct Efforts {
     pub owed: Vec<(PeerId, u64)>,
 }
 
-/// [`Efforts`] as protocol 21 has them.
-#[derive(Archive, Serialize, Deserialize)]
-pub(crate) struct ExportedEfforts {
-    pub tested_in: Round,
-    pub tested: Vec<(PeerId, u64)>,
-}
-
 /// Adds to a key's number in a list that is sorted by id.
 pub(super) fn add_to(list: &mut Vec<(PeerId, u64)>, id: PeerId, number: u64) {
     match list.binary_search_by_key(&id, |(id, _)| *id) {

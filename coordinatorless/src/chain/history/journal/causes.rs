@@ -2,10 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::chain::membership::members::MemberStatus;
-use crate::chain::money::ledger::{Ledger, Pay};
 use crate::chain::state::ChainState;
-use crate::chain::validators::Validators;
 use crate::config::RunConfig;
 use crate::journal::{Balance, Balances, Cause, History, Posting};
 use crate::notice::Notice;
@@ -18,7 +15,7 @@ pub(super) fn histories(
     [old, new]: [&Balances; 2],
     notices: &[Notice],
 ) -> BTreeMap<PeerId, History> {
-    let (round, pay, zeros) = (new.round, before.pay(config), Balance::default());
+    let (round, pay, zeros) = (new.round, before.view(config).pay(), Balance::default());
     let mut events = by_member(notices.iter().filter_map(|notice| event(before, round, notice)));
     let members = old.accounts.keys().chain(new.accounts.keys()).chain(events.keys());
     let members: BTreeSet<PeerId> = members.copied().collect();
@@ -34,7 +31,7 @@ pub(super) fn histories(
             old: old.accounts.get(&id).unwrap_or(&zeros),
             new: new.accounts.get(&id).unwrap_or(&zeros),
         };
-        let trained = training_points(pay, &before.ledger, id, round, change.tokens());
+        let trained = before.ledger.training_points(pay, id, change.tokens());
         change.explain(&mut history, trained, events, || unchecked(config, before, id, round));
         if is_cut_off {
             history.add(Posting::new(round, Cause::CutOff, 0, 0));
@@ -99,27 +96,12 @@ fn signed(points: u128) -> i128 {
     points.min(1 << 100) as i128
 }
 
-/// Returns the points that a member with its account in `ledger` gets for training on `tokens` tokens.
-fn training_points(pay: Pay<'_>, ledger: &Ledger, id: PeerId, round: Round, tokens: u64) -> u128 {
-    if tokens == 0 {
-        return 0;
-    }
-    let mut alone = Ledger {
-        accounts: ledger.get(&id).cloned().into_iter().collect(),
-        ..Ledger::default()
-    };
-    alone.grant_by(pay, id, round, tokens, true);
-    alone.issued
-}
-
 /// Returns the cause of a loss that no notice reports. It follows from the state before the record of `round`.
 fn unchecked(config: &RunConfig, before: &ChainState, id: PeerId, round: Round) -> Cause {
     let horizon = config.verification.verdict_rounds;
-    let mut disputes = before.agreed.disputes.iter();
+    let mut disputes = before.audits.disputes().iter();
     Cause::Unchecked {
-        was_away: before
-            .member(&id)
-            .is_some_and(|one| one.status == MemberStatus::Inactive),
+        was_away: before.members.is_former(&id),
         lacked_votes: disputes.any(|one| one.member == id && one.since.0.saturating_add(horizon) <= round.0),
     }
 }
@@ -136,7 +118,7 @@ fn event(before: &ChainState, now: Round, notice: &Notice) -> Option<(PeerId, Po
             round,
             proof,
         } => {
-            let (is_banned, proof) = (!Validators::include(before, &member), proof.to_owned());
+            let (is_banned, proof) = (!before.is_validator(&member), proof.to_owned());
             (
                 member,
                 points,

@@ -1,8 +1,7 @@
 //! Makes the note of a record ([`Note`]), and converts between the chain's statements and the journal's.
 
-use crate::chain::border::signatures;
-use crate::chain::money::handover;
 use crate::chain::money::ledger::Ledger;
+use crate::chain::money::statements::handover;
 use crate::chain::money::statements::{
     FinalPoints, OpenStatement, Signer, Statement, convicts, convicts_tree, final_points,
 };
@@ -22,26 +21,26 @@ pub(in crate::chain) fn note(
     record: &Record,
     after: &ChainState,
 ) -> Option<Note> {
-    let (round, agreed) = (record.slot.round, &after.agreed.statements);
-    let is_settled = agreed.accepted == round;
-    let accepts = is_settled && (agreed.open.is_none() || agreed.is_handing_over());
-    let open_now = |open: &OpenStatement| opened(config, &open.statement, &agreed.voters, &after.ledger);
-    let new = agreed.open.as_ref().filter(|open| open.statement.round == round);
-    let signatures = signatures::counted(record);
+    let (round, agreed) = (record.slot.round, &after.statements);
+    let is_settled = agreed.accepted() == round;
+    let accepts = is_settled && (agreed.open().is_none() || agreed.is_handing_over());
+    let open_now = |open: &OpenStatement| opened(config, &open.statement, agreed.voters(), &after.ledger);
+    let new = agreed.open().filter(|open| open.statement.round == round);
+    let signatures = record.signatures();
     let spacing = config.storage.snapshot_rounds.saturating_mul(NOTED_SNAPSHOTS);
     let model = round.previous().0.is_multiple_of(spacing).then(|| {
         let counted = record.work().map(|one| one.commit.tokens).sum();
         Model {
             root: record.model_root,
-            tokens: after.agreed.tokens.saturating_sub(counted),
+            tokens: after.batches.tokens().saturating_sub(counted),
         }
     });
     let note = Note {
         round,
-        first_voters: (round == Round(1)).then(|| signers(&before.agreed.statements.voters)),
+        first_voters: (round == Round(1)).then(|| signers(before.statements.voters())),
         signatures: signatures.map(signature).collect(),
         accepts,
-        series: (is_settled && !accepts).then(|| series(&agreed.voters, &after.ledger)),
+        series: (is_settled && !accepts).then(|| series(agreed.voters(), &after.ledger)),
         opened: new.map(open_now),
         model,
     };

@@ -1,6 +1,7 @@
 //! The validators' audits, openings and disputes.
 
 use super::*;
+use crate::chain::audits::Audits;
 
 /// The first member that is no validator in a run with up to seven.
 const WORKER: usize = 7;
@@ -11,15 +12,19 @@ fn account(run: &Run, at: usize) -> &ledger::Account {
 
 /// The chance with which validator 0 replays the worker's last round.
 fn chance(run: &Run) -> f64 {
-    let last = run.chain.agreed.auditable_rounds.last().unwrap();
-    let drawn = run.chain.selection(&run.config, last);
-    let selects = |step: &u64| drawn.selects(&run.keys[0].id(), &run.keys[WORKER].id(), step << 50);
-    (0..1 << 14).filter(selects).count() as f64 / f64::from(1 << 14)
+    let last = run.chain.audits.rounds().last().unwrap();
+    let selects = |auditor: &PeerId, member: &PeerId, value| {
+        run.chain
+            .authority
+            .selects(&run.config.verification, last, auditor, member, value)
+    };
+    let is_drawn = |step: &u64| selects(&run.keys[0].id(), &run.keys[WORKER].id(), step << 50);
+    (0..1 << 14).filter(is_drawn).count() as f64 / f64::from(1 << 14)
 }
 
 /// Lets validator `by` report a mismatch in the last round of a member that it is drawn for.
 fn accuse(run: &mut Run, by: usize, member: usize) -> Round {
-    let last = run.chain.agreed.auditable_rounds.last().unwrap();
+    let last = run.chain.audits.rounds().last().unwrap();
     let (round, id) = (last.round, run.keys[member].id());
     let proof = VrfKeys::derive(&run.keys[by]).prove_selection(&last.seed, round, &id, |_| true);
     let verdict = run.verdict(Finding::Mismatch, round, id, proof, by);
@@ -83,11 +88,15 @@ fn the_batches_fit_the_budget_and_new_keys_take_turns() {
     play(&mut run, 10);
     for _ in 0..30 {
         play(&mut run, 1);
-        let last = run.chain.agreed.auditable_rounds.last().unwrap();
-        let drawn = run.chain.selection(&run.config, last);
+        let last = run.chain.audits.rounds().last().unwrap();
+        let selects = |auditor: &PeerId, member: &PeerId, value| {
+            run.chain
+                .authority
+                .selects(&run.config.verification, last, auditor, member, value)
+        };
         let replays = |claim: &crate::chain::audits::Claim| {
-            let selects = |step: &u64| drawn.selects(&run.keys[0].id(), &claim.member, step << 54);
-            (0..1 << 10).filter(selects).count() as f64 / 1024.0 * claim.tokens as f64 / 16.0
+            let is_drawn = |step: &u64| selects(&run.keys[0].id(), &claim.member, step << 54);
+            (0..1 << 10).filter(is_drawn).count() as f64 / 1024.0 * claim.tokens as f64 / 16.0
         };
         let steps: f64 = last.work.iter().map(replays).sum();
         assert!(last.work.len() == FOUNDERS && (3.0..=6.0).contains(&steps), "{steps}");
@@ -100,12 +109,13 @@ fn a_round_is_unpaid_only_if_more_than_a_third_lack_its_opening() {
     play(&mut run, 6);
     let (round, earlier) = (run.chain.agreed.round, account(&run, WORKER).provisional.clone());
     let outsider = unopened(&run, round, 5);
-    assert!(run.chain.check_verdict(&run.config, &outsider, SCHEME).is_err());
+    assert!(run.chain.rules(&run.config, SCHEME).check_verdict(&outsider).is_err());
     run.advance(&record_from(&run, 0, Vec::new(), vec![unopened(&run, round, 0)]));
-    assert!(run.chain.agreed.disputes.is_empty() && account(&run, WORKER).unpaid == 0);
+    assert!(run.chain.audits.disputes().is_empty() && account(&run, WORKER).unpaid == 0);
     assert!(
         run.chain
-            .check_verdict(&run.config, &unopened(&run, round, 0), SCHEME)
+            .rules(&run.config, SCHEME)
+            .check_verdict(&unopened(&run, round, 0))
             .is_err()
     );
 
@@ -134,13 +144,14 @@ fn one_validator_can_take_nothing_from_a_member() {
     withheld.finding = Finding::TraceWithheld;
     let refusal = run
         .chain
-        .check_verdict(&run.config, &run.sign_verdict(withheld, 0), SCHEME);
+        .rules(&run.config, SCHEME)
+        .check_verdict(&run.sign_verdict(withheld, 0));
     assert!(refusal.unwrap_err().to_string().contains("no offence"));
 
     let round = accuse(&mut run, 0, WORKER);
     vote(&mut run, (round, WORKER), Finding::NotOpened, &[1, 2]);
     play(&mut run, 10);
-    assert!(run.chain.agreed.disputes.is_empty());
+    assert!(run.chain.audits.disputes().is_empty());
     assert_eq!((account(&run, WORKER).unpaid, account(&run, WORKER).slashed), (0, 0));
 }
 
@@ -166,9 +177,10 @@ fn a_convicted_validator_keeps_only_its_vote_until_it_is_replaced() {
     assert!(listed(&run) == [0, 1, 2, 3] && run.chain.is_active(&cheat));
     assert!(account(&run, 3).provisional.is_empty() && account(&run, 3).slashed > 0);
     assert!(
-        Validators::of(&run.chain)
+        run.chain
+            .validators()
             .unwrap()
-            .summers()
+            .summers(&run.chain.ledger)
             .iter()
             .all(|(id, _)| *id != cheat)
     );
@@ -184,6 +196,6 @@ fn the_verdicts_of_one_validator_do_not_crowd_out_those_of_the_others() {
     let mut all: Vec<SignedVerdict> = (1..=5).map(|round| unopened(&run, Round(round), 0)).collect();
     all.push(unopened(&run, Round(5), 1));
     let mut sorted = Vec::from_iter(&all);
-    run.chain.sort_by_urgency(&mut sorted);
+    Audits::sort_by_urgency(run.chain.view(&run.config), &mut sorted);
     assert_eq!(sorted[1].auditor, run.keys[1].id());
 }

@@ -8,7 +8,6 @@ use rand_chacha::ChaCha12Rng;
 
 use super::*;
 use crate::chain::audits::{key, trace_request_deadline};
-use crate::chain::border::Entries;
 use crate::chain::checks::open_audits::Dispute;
 use crate::chain::lottery::{Proof, ROW_OPERATIONS, WINNERS};
 use crate::chain::open::places::{Application, SignedApplication};
@@ -81,12 +80,13 @@ impl Crowd {
     fn play_round(&mut self) {
         let (chain, config) = (&self.run.chain, &self.run.config);
         let (slot, assignment) = (chain.next_slot(), chain.assignment(config));
-        let (is_test, batch) = (chain.is_test(config), config.data.batch_tokens());
+        let (is_test, batch) = (chain.strangers.is_test(chain.view(config)), config.data.batch_tokens());
         let join = Join {
             slot,
             vrf_key: [0; 32],
             signer: Address::default(),
             payout_address: String::new(),
+            guest: None,
         };
         let (mut changes, mut results, mut asks) = (Vec::new(), Vec::new(), false);
         let mut work = BTreeMap::new();
@@ -101,7 +101,7 @@ impl Crowd {
                 _ => (Finding::Match, false),
             };
             let is_on = (slot.round.0 + DAY - machine.shift.0) % DAY < machine.shift.1;
-            if is_done || chain.is_convicted(&id) {
+            if is_done || chain.ledger.is_convicted(&id) {
                 machine.keys.push(PeerId(self.rng.random()));
             }
             if !is_on || machine.keys.last() != Some(&id) {
@@ -110,7 +110,7 @@ impl Crowd {
                         .is_active(&id)
                         .then_some(Change::Leave(Leave { slot }, id, UNSIGNED)),
                 );
-            } else if is_test && chain.needs_test(config, &id) {
+            } else if is_test && chain.strangers.needs_test(chain.view(config), &id) {
                 let operations = u128::from(STEPS * batch * config.rewards.flops_per_token);
                 let proof = Proof {
                     rows: operations.div_ceil(ROW_OPERATIONS) as u64,
@@ -125,10 +125,10 @@ impl Crowd {
                     signature: UNSIGNED,
                 });
                 machine.tested += STEPS;
-            } else if chain.must_apply(config, &id) {
+            } else if chain.strangers.must_apply(chain.view(config), &id) {
                 asks = true;
             } else if !chain.is_active(&id) {
-                changes.push(Change::Join(join.clone(), id, UNSIGNED));
+                changes.push(Change::Join(Box::new(join.clone()), id, UNSIGNED));
             } else if let steps @ 1.. = assignment.quota(&id) {
                 machine.trained += steps * u64::from(finding == Finding::Match);
                 work.insert(id, steps * batch);
@@ -140,7 +140,7 @@ impl Crowd {
             member: *member,
             commit: Commit {
                 tokens: *tokens,
-                ..chain.empty_commit(Hash::default())
+                ..chain.agreed.empty_commit(Hash::default())
             },
             signature: UNSIGNED,
         };
@@ -151,7 +151,7 @@ impl Crowd {
                 || chain.agreed.round > trace_request_deadline(&config.verification, one.verdict.slot.round)
         };
         let mut verdicts: Vec<SignedVerdict> = self.verdicts.extract_if(.., is_due).collect();
-        verdicts.retain(|one| chain.awaits_verdict(one));
+        verdicts.retain(|one| chain.audits.awaits(chain.view(config), one));
         verdicts.sort_by_key(key);
         let draft = Draft {
             parent_view: 0,
@@ -169,20 +169,26 @@ impl Crowd {
             },
             recovered: None,
         };
-        let entries = Entries {
-            membership: changes.iter().take(chain.limits(config).changes).collect(),
-            applications: (is_test || (asks && chain.can_call_test(config))).then_some(results),
-            ..Entries::default()
+        changes.truncate(chain.view(config).max_changes());
+        let has_applications = is_test || (asks && chain.strangers.can_call_test(chain.view(config)));
+        changes.extend(has_applications.then_some(Change::Applications(results)));
+        let record = Record {
+            changes,
+            ..chain.draft(config, draft)
         };
-        self.run.chain = chain.advance(config, &chain.draft(config, draft), entries).0;
+        self.run.chain = apply::advance(chain, config, &record).0;
         self.audit(slot);
     }
 
     /// Lets the validators audit the last round, and vote in disputes. The liar vouches for false work and accuses true work.
     fn audit(&mut self, slot: Slot) {
         let chain = &self.run.chain;
-        let auditable = chain.auditable(slot.round).unwrap();
-        let drawn = chain.selection(&self.run.config, auditable);
+        let auditable = chain.audits.auditable(slot.round).unwrap();
+        let selects = |auditor: &PeerId, member: &PeerId, value| {
+            chain
+                .authority
+                .selects(&self.run.config.verification, auditable, auditor, member, value)
+        };
         for at in (0..4).filter(|at| *at < self.auditors || *at == 3) {
             let (auditor, lies) = (self.run.keys[at].id(), at >= self.auditors);
             let finding = |round, member| match self.findings[&(round, member)] {
@@ -204,7 +210,7 @@ impl Crowd {
                 signature: UNSIGNED,
             };
             for member in auditable.work.iter().map(|claim| claim.member) {
-                let is_drawn = drawn.selects(&auditor, &member, self.rng.random());
+                let is_drawn = selects(&auditor, &member, self.rng.random());
                 match finding(slot.round, member) {
                     found if is_drawn || found == Finding::NotOpened => {
                         self.verdicts.push(verdict(slot.round, member, 0, found));
@@ -215,7 +221,7 @@ impl Crowd {
                 }
             }
             let vote = |open: &Dispute| verdict(open.round, open.member, 1, finding(open.round, open.member));
-            self.verdicts.extend(chain.agreed.disputes.iter().map(vote));
+            self.verdicts.extend(chain.audits.disputes().iter().map(vote));
         }
     }
 

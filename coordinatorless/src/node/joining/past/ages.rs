@@ -26,6 +26,6 @@ pub fn kept_rounds(config: &RunConfig) -> u64 {
 /// (R21), so the records around the fork must stay.
 pub(super) fn latest_base(config: &RunConfig, state: &ChainState) -> Round {
     let before = |from: Round| Round(from.previous().0.saturating_sub(lookback(config)));
-    let contested = state.agreed.contested.as_ref();
+    let contested = state.authority.contested();
     contested.map_or(state.agreed.round, |contested| before(contested.from))
 }

@@ -120,7 +120,7 @@ impl Keeper {
             tracing::info!("this peer has fetched all records of the run");
         }
         let stands = self.tip.replace(chain.agreed.round) == Some(chain.agreed.round);
-        if !self.has_warned && (stands || chain.agreed.contested.is_some()) {
+        if !self.has_warned && (stands || chain.authority.contested().is_some()) {
             let peers = net.connected();
             self.has_warned = left_behind(net, &self.config, &chain, &peers, MAX_PAUSE)
                 .await

@@ -18,7 +18,7 @@ use crate::types::*;
 /// weight must name the same one. Counting this peer's weight would leave a large member without notes for ever.
 pub(super) async fn fetch_notes(net: &Net, chain: &ChainState, last: Round) -> Option<Vec<Note>> {
     let digest = |peer| ask::<Digest>(net, peer, Question::Digest { last });
-    let mut others = chain.agreed.weights.clone();
+    let mut others = chain.votes.weights().to_vec();
     others.retain(|(peer, _)| *peer != net.id());
     let (digest, peers) = vouched(net, others, 3, digest).await?;
     for peer in peers {

@@ -100,7 +100,7 @@ pub(in crate::node) async fn left_behind(
     if own.has_ended(config) {
         return None;
     }
-    let contested = own.agreed.contested.as_ref();
+    let contested = own.authority.contested();
     let shared = contested.map_or(own.agreed.round, |contested| contested.from.previous());
     let (mut answers, mut heard) = (extents(net, peers), Vec::new());
     let mut next = Some(tokio::time::timeout(patience, answers.next()).await.ok()??);
@@ -125,8 +125,8 @@ impl Ahead {
     /// Returns a state to return from, if voters with more than a third of the weight in state `own` name the same
     /// record. One of them is honest. The voters of a contested branch cannot speak for the run.
     pub async fn start(&self, net: &Net, config: &RunConfig, own: &ChainState, floor: Round) -> Option<Start> {
-        let voters = (own.agreed.weights.clone(), 3);
-        match own.agreed.contested {
+        let voters = (own.votes.weights().to_vec(), 3);
+        match own.authority.contested() {
             Some(_) => None,
             None => at_new_checkpoint(net, config, own.agreed.run, &self.0, voters, floor).await,
         }
@@ -222,7 +222,7 @@ async fn must_go_back(
             return false;
         };
         for decided in some {
-            let is_calm = state.agreed.contested.is_none() && decided.regroup.is_empty();
+            let is_calm = state.authority.contested().is_none() && decided.regroup.is_empty();
             calm = if is_calm { calm + 1 } else { 0 };
             let round = state.agreed.round;
             if (round == asked && is_calm) || (round < asked && calm > lookback(config)) {

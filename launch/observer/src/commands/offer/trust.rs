@@ -4,7 +4,7 @@ use anyhow::Result;
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::statements::{Signer, Statement, voters_hash};
 
-use coordinatorless::internal::{Deciders, Validators};
+use coordinatorless::chain::Authority;
 
 use crate::commands::payout::accepted::Accepted;
 use crate::commands::payout::keys::{FewestKeys, keys_in_words};
@@ -18,10 +18,10 @@ const WAY_TO_VALIDATORS: &str =
 /// # Errors
 /// Former validators could take the money, or one key could and the user has not accepted that (exit code 2).
 pub fn check(state: &ChainState, accepted: &Accepted, latest: &Statement, trusts_one_key: bool) -> Result<()> {
-    let statements = &state.agreed.statements;
-    if let Some(validators) = Validators::of(state) {
-        let named = statements.voters.iter().map(|signer| signer.member);
-        if !validators.ids().eq(named) || voters_hash(&statements.voters) != latest.voters {
+    let statements = &state.statements;
+    if let Some(validators) = state.validators() {
+        let named = statements.voters().iter().map(|signer| signer.member);
+        if !validators.ids().eq(named) || voters_hash(statements.voters()) != latest.voters {
             return Err(usage(
                 "the contract would begin with a statement that names former validators, and these could take the money. Wait two rounds after a change of validators, and leave --since out or name a round after that change",
             ));
@@ -31,18 +31,18 @@ pub fn check(state: &ChainState, accepted: &Accepted, latest: &Statement, trusts
     let later = accepted.statements.iter();
     let later = later.filter(|signed| signed.statement.round > latest.round);
     let past = later.map(|signed| &signed.voters[..]);
-    let next = statements.open.as_ref().map(|open| &open.next_voters[..]);
-    let current = weakest([&statements.voters[..]].into_iter().chain(next));
+    let next = statements.open().map(|open| &open.next_voters[..]);
+    let current = weakest([statements.voters()].into_iter().chain(next));
     let signers = weakest([current].into_iter().chain(past));
 
-    let keys = keys_in_words(signers, state.deciders());
-    let (risk, remedy) = match state.deciders() {
-        Deciders::Friends(_) => (keys, WAY_TO_VALIDATORS),
+    let keys = keys_in_words(signers, &state.authority);
+    let (risk, remedy) = match &state.authority {
+        Authority::Friends(_) => (keys, WAY_TO_VALIDATORS),
         _ if FewestKeys::of(signers).late > 1 => {
             eprintln!("keys     {keys}");
             return Ok(());
         }
-        Deciders::Validators(_) => (
+        Authority::Validators(_) => (
             keys,
             "First name more validators with `murmur propose --set validators=ID,ID,ID,ID`",
         ),

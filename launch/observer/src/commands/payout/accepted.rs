@@ -79,7 +79,7 @@ impl AllSeries {
         // A run without records has no journal yet.
         let (last, first_voters) = match store.tip()? {
             Some((_, last, _)) => (last, Vec::new()),
-            None => (Round(0), genesis(dir, &agreed, &store)?.agreed.statements.voters),
+            None => (Round(0), genesis(dir, &agreed, &store)?.statements.voters().to_vec()),
         };
         let mut all = Self {
             earlier: Vec::new(),

@@ -3,7 +3,6 @@
 use anyhow::Result;
 use coordinatorless::chain::statements::voters_hash;
 use coordinatorless::evm::Word;
-use coordinatorless::internal::Validators;
 use coordinatorless::types::Round;
 use serde_json::json;
 
@@ -21,11 +20,11 @@ fn print_keys(dir: &PeerDir, all: &AllSeries, hash: Word) {
     let Ok(state) = state_after(dir, None) else {
         return;
     };
-    let present = &state.agreed.statements.voters;
-    let earlier = all.statements().into_iter().map(|signed| &signed.voters);
+    let present = state.statements.voters();
+    let earlier = all.statements().into_iter().map(|signed| &signed.voters[..]);
     if let Some(signers) = earlier.chain([present]).find(|signers| voters_hash(signers) == hash) {
-        println!("keys     {}", keys_in_words(signers, state.deciders()));
-        if Validators::exist(&state) && signers != present && !present.is_empty() {
+        println!("keys     {}", keys_in_words(signers, &state.authority));
+        if state.has_validators() && signers != present && !present.is_empty() {
             println!(
                 "         these are former validators; `murmur payout state` brings the contract to the present ones"
             );

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use coordinatorless::chain::Authority;
 use coordinatorless::chain::statements::Signer;
-use coordinatorless::internal::Deciders;
 
 /// The fewest keys whose signatures a contract accepts (`verify` in `launch/contracts/src/Payout.sol`).
 #[derive(Debug, PartialEq, Eq)]
@@ -39,13 +39,13 @@ impl FewestKeys {
 }
 
 /// Says how many keys can take the money of a contract with these signers.
-pub fn keys_in_words(signers: &[Signer], deciders: Deciders<'_>) -> String {
-    match deciders {
-        Deciders::Friends(_) => {
+pub fn keys_in_words(signers: &[Signer], authority: &Authority) -> String {
+    match authority {
+        Authority::Friends(_) => {
             "1 key can take the money: in a run among friends, the last member online gets all signing power".to_owned()
         }
 
-        Deciders::Validators(_) => in_words(signers),
+        Authority::Validators(_) => in_words(signers),
     }
 }
 

@@ -37,7 +37,7 @@ impl Allowed {
         let rounds = config.verification.verdict_rounds.saturating_sub(SPARE_ROUNDS);
         let deadline = trace_request_deadline(&config.verification, task.work.round);
         Self {
-            records: node.chain.records_left(config, task),
+            records: node.chain.audits.records_left(node.chain.view(config), task),
             confirming_records: match task.draw {
                 0 => deadline.0.saturating_sub(node.chain.agreed.round.0),
                 _ => u64::MAX,

@@ -1,6 +1,7 @@
 //! Spreads a replay over several rounds, so that most of it falls into their exchanges. A replay beside training halves
 //! this peer's speed, and all members would wait for it.
 
+use coordinatorless::chain::vesting;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -27,7 +28,9 @@ impl Pacing {
     /// `config` has the settings of the audited round. A dispute never waits, nor does an audit that a member needs for its pay.
     pub fn of(chain: &ChainState, config: &RunConfig, task: &AuditTask, steps: u64) -> Self {
         let account = chain.ledger.get(&task.contribution.member);
-        if task.draw > 0 || account.is_some_and(|account| account.proofs < chain.needed_proofs(config, account)) {
+        if task.draw > 0
+            || account.is_some_and(|account| account.proofs < vesting::needed_proofs(chain.view(config), account))
+        {
             return Self::default();
         }
         let first = chain.agreed.round.next().0;
