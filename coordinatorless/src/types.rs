@@ -563,6 +563,29 @@ pub struct Heartbeat {
     /// The sender's findings about the speed tests in progress, in their order. Bit `i`: the claim of test `i` arrived
     /// in time. Bit `16 + i`: the member opened the selected results (showed them with a proof), and they are correct.
     pub speeds: u32,
+    /// `None` unless the sender is a validator.
+    pub duty: Option<Duty>,
+}
+
+/// A validator's report on its votes and audits in the round in progress.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+pub struct Duty {
+    pub voting: Voting,
+    /// The validator's view. While its voting is suspended, the first view in which it could vote, or 0 if it offers none.
+    pub view: View,
+    /// The number of its unfinished audits of rounds before the last decided one.
+    pub backlog: u16,
+}
+
+/// Says whether a validator has its log of votes (restart, R19).
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+pub enum Voting {
+    #[default]
+    Usual,
+    /// The validator has lost its log, and does not vote.
+    Suspended,
+    /// The validator has lost its log, and votes because the round needs its vote.
+    Resumed,
 }
 
 /// A set of members. Bit `i` stands for the member with index `i` among the active members at the start of the

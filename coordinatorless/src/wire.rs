@@ -14,7 +14,7 @@
 //! short = kind u8 + 128 | signature 64 | payload without its run
 //! ```
 //! A link connects two authenticated peers for one version and one run. If a peer sends its own message over a link,
-//! the short form leaves out protocol version, signer and run, which saves 66 of a heartbeat's 225 bytes. The receiver
+//! the short form leaves out protocol version, signer and run, which saves 66 of a heartbeat's 233 bytes. The receiver
 //! restores the payload and checks it as strictly as a frame; the signature covers the whole payload. Forwarded
 //! messages travel as whole frames, and so do kinds of message in which the run has no fixed place. The first byte
 //! tells the two forms apart: a frame begins with its version, which is below 128.

@@ -156,6 +156,7 @@ mod tests {
             alive: nobody.clone(),
             heard: nobody,
             speeds: 0,
+            duty: None,
         }
     }
 

@@ -324,6 +324,7 @@ impl Peers {
             alive: reported(|last| &last.alive),
             heard: reported(|last| &last.heard),
             speeds: last.map_or(0, |last| last.speeds),
+            duty: last.and_then(|last| last.duty),
         }
     }
 
