@@ -121,6 +121,30 @@ impl Agreement {
         out
     }
 
+    /// Starts an agreement without a log in `view`. This peer signs nothing for an earlier view.
+    pub(crate) fn start_in(
+        &mut self,
+        now: Micros,
+        (branch, round): (Branch, Round),
+        voters: Arc<Voters>,
+        view: View,
+    ) -> Vec<Output> {
+        self.early.clear();
+        let _of_view_zero = self.start(now, branch, round, voters, &[]);
+        self.skip_to(now, view)
+    }
+
+    /// Leaves all views before `view`. That is always safe, because this peer stays locked on the record that it has precommitted.
+    pub(crate) fn skip_to(&mut self, now: Micros, view: View) -> Vec<Output> {
+        self.act(now, |running| {
+            for past in view_of(running.engine.round())..view {
+                let timeout = bft::Timeout::new(bft::Round::new(past), bft::TimeoutKind::Precommit);
+                running.feed(Input::TimeoutElapsed(timeout));
+            }
+            running.forget_the_past();
+        })
+    }
+
     /// Ends the agreement in progress without a decision. This peer then signs nothing until the next
     /// [`Agreement::start`].
     pub fn stop(&mut self) {
@@ -415,8 +439,8 @@ impl Running {
         self.forget_the_past();
     }
 
-    /// After a replay of the log, drops outputs that no longer matter: requests to propose in past views, and checks of
-    /// records already found valid.
+    /// After a replay of the log or a skip, drops outputs that no longer matter: requests to propose in past views, and checks
+    /// of records already found valid.
     fn forget_the_past(&mut self) {
         let now = view_of(self.engine.round());
         let proposing = self.engine.driver.step_is_propose() && !self.host.own.contains_key(&(now, Part::Proposal));

@@ -10,7 +10,7 @@
 //! - `context`: what the driver's parts share.
 //! - `trainer`: commands to the trainer and its answers.
 //! - `audits`: requests between auditors and audited members. `retry`: when a member's silence counts as a refusal.
-//! - `opener`: fetches an audited member's accumulators.
+//! - `opener`: fetches an audited member's accumulators. `uploads`: whether auditors still fetch this peer's.
 //! - `openings`: the parts of this peer's large accumulators that auditors may ask for.
 //! - `speed_tests`: the data with which members prove their results in speed tests.
 //! - `entry_test`: the computations of an open run's entry test.

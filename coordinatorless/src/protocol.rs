@@ -21,6 +21,8 @@
 //! | `workers` | no state; with validators, it says which members a round waits for |
 //! | `idle` | no state; it times the rounds after the last training |
 //! | `proposals` | proposed records and the votes on them |
+//! | `lost_log` | with validators: when this peer may vote again without its log |
+//! | `departure` | no state; with validators, it says how long a leaver stays for its last round |
 //! | `forwarding` | for `proposals`: who has a large proposal, and who asks for it |
 //! | `pool` | requests, verdicts and evidence for the next records |
 //! | `amendments` | open amendments and their ballots. `consent` is the rule for following stewards |
@@ -61,7 +63,7 @@
 //! | R14 | a peer with another model does not vote, and fetches the agreed one | `advance` |
 //! | R15 | a member without counted work gets fewer batches; a silent one is evicted | `chain::members`, `peers` |
 //! | R17, R18 | snapshots; joining | [`crate::node`], `pool` |
-//! | R19 | a restarted peer goes on; one without its log observes a round first | `wal`, [`State::start`] |
+//! | R19 | a restarted peer goes on; one without its log observes a round first | `wal`, `lost_log`, [`State::start`] |
 //! | R20 | survivors continue without a quorum | `regroup` |
 //! | R20 | a minority waits for members that may only rest; the last voter stands by | `absence`, `standby` |
 //! | R21 | a peer that meets another branch chooses between the two | `sync` |
@@ -126,6 +128,7 @@ mod wal;
 use std::sync::Arc;
 
 use crate::chain::beacon::VrfKeys;
+use crate::chain::validators::Validators;
 use crate::chain::{ChainState, StateCache};
 use crate::config::RunConfig;
 use crate::types::*;
@@ -142,6 +145,7 @@ use event::{Effect, Event, Timer};
 use round::contributions::{Contributions, Training};
 use round::deadline::Deadline;
 use round::leaving::Leaving;
+use round::lost_log::LostLog;
 use round::peers::Peers;
 use round::pool::Pool;
 use round::proposals::Proposals;
@@ -154,7 +158,9 @@ use state::gathering::Gathering;
 use steering::amendments::Amendments;
 use step::{Input, Outputs};
 
+pub(crate) use checks::audits::AuditStage;
 pub use round::deadline::longest_round_secs;
+pub use round::departure::UnopenedRound;
 pub use round::peers::first_sequence;
 pub use steering::amendments::OpenAmendment;
 pub use steering::consent::Consent;
@@ -199,6 +205,7 @@ pub struct State {
     contributions: Contributions,
     training: Training,
     proposals: Proposals,
+    lost_log: LostLog,
     pool: Pool,
     amendments: Amendments,
     leaving: Leaving,
@@ -280,6 +287,7 @@ impl State {
             contributions: Contributions::default(),
             training: Training::default(),
             proposals: Proposals::new(&ctx, log.agreement),
+            lost_log: LostLog::default(),
             pool: Pool::new(setup.join),
             amendments: Amendments::default(),
             leaving: Leaving::default(),
@@ -339,6 +347,11 @@ impl State {
                     self.continue_training();
                 }
             }
+            Input::AuditMoved((slot, member, draw), stage) => {
+                if slot.branch == self.ctx.chain.agreed.branch {
+                    self.audits.on_moved((slot.round, member, draw), stage);
+                }
+            }
             Input::Tested(result) => {
                 let join = self.pool.own_request(&self.ctx);
                 if self.entry_test.on_result(&self.ctx, result, join, &mut self.out) {
@@ -360,10 +373,12 @@ impl State {
         let votes = self.is_log_whole || self.ctx.chain.voters().len() == 1;
         if !votes {
             self.out.push(Effect::Persist(wal::lost()));
+            self.lost_log.begin(&self.ctx);
         }
         self.training.take_spent(now);
         if self.ctx.chain.agreed.round > Round(0) {
             self.absence.on_return(&self.ctx, false);
+            self.audits.on_behind(&self.ctx);
         }
         if self.ctx.chain.is_gathered() {
             self.peers.expect_all(&self.ctx);
@@ -402,6 +417,11 @@ impl State {
                 round,
                 model_root,
             } => self.applied(branch, round, model_root),
+            Event::Audited(verdict) if self.audits.is_unfair(&self.ctx, &verdict) => {
+                self.audits
+                    .mark_done((verdict.slot.round, verdict.member, verdict.draw));
+                self.continue_training();
+            }
             Event::Audited(verdict) => {
                 self.audits.on_verdict(verdict);
                 self.send_due_verdicts();
@@ -446,11 +466,18 @@ impl State {
         self
     }
 
+    /// Sets whether this validator votes after the loss of its log, even if too few others can show that this is safe.
+    pub(crate) fn voting_without_log(mut self, has_owners_word: bool) -> Self {
+        self.lost_log.has_owners_word = has_owners_word;
+        self
+    }
+
     /// Notes that this peer's computer has slept, or that its process was suspended.
     pub(crate) fn wake(&mut self, now: Micros) {
         // A peer that has seen the others crash must not wait for them because its machine stalls.
         let had_quorum = self.peers.has_quorum(&self.ctx);
         self.ctx.now = now;
+        self.audits.on_behind(&self.ctx);
         if had_quorum {
             self.absence.on_return(&self.ctx, true);
         }
@@ -466,6 +493,7 @@ impl State {
     fn tick(&mut self) {
         self.out.push(Effect::SetTimer(Timer::Tick, self.ctx.now + TICK));
         self.pool.ask_to_join(&self.ctx, &mut self.out);
+        self.align_views();
         self.send_heartbeat();
         self.peers.contact_absent_peer(&self.ctx, &mut self.out);
         self.contributions.fetch_missing(&self.ctx, &self.peers, &mut self.out);
@@ -477,6 +505,8 @@ impl State {
                 .repeat_commits(&self.ctx, &self.peers, is_listed, &mut self.out);
             self.proposals.repeat_votes(&self.ctx, &mut self.out);
             self.pool.repeat_verdicts(&self.ctx, &mut self.out);
+        } else if self.lost_log.voting() == Voting::Resumed {
+            self.proposals.repeat_votes(&self.ctx, &mut self.out);
         }
         self.amendments.repeat(&self.ctx, &mut self.out);
         self.repeat_roster();
@@ -511,7 +541,21 @@ impl State {
     fn send_heartbeat(&mut self) {
         let (held, speeds) = (self.contributions.held_members(), self.speed_tests.bits(&self.ctx));
         let was_away = self.absence.was_away(&self.ctx);
+        let duty = Validators::include(&self.ctx.chain, &self.ctx.me()).then(|| self.duty());
         self.peers
-            .send_heartbeat(&self.ctx, held, speeds, was_away, &mut self.out);
+            .send_heartbeat(&self.ctx, held, speeds, was_away, duty, &mut self.out);
+    }
+
+    fn duty(&self) -> Duty {
+        let voting = self.lost_log.voting();
+        let backlog = self.audits.backlog(&self.ctx, &self.peers);
+        Duty {
+            voting,
+            view: match voting {
+                Voting::Suspended => self.lost_log.offered_view(&self.ctx, &self.peers),
+                Voting::Usual | Voting::Resumed => self.proposals.view(),
+            },
+            backlog: backlog.try_into().unwrap_or(u16::MAX),
+        }
     }
 }

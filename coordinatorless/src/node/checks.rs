@@ -6,3 +6,4 @@ mod opener;
 pub(super) mod openings;
 mod retry;
 pub(super) mod speed_tests;
+pub(super) mod uploads;

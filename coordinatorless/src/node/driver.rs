@@ -18,6 +18,7 @@ use tokio::task::JoinSet;
 use super::checks::audits::{AuditOutcome, Audits};
 use super::checks::entry_test::{EntryTest, Lottery};
 use super::checks::speed_tests::{SpeedOutcome, SpeedTests};
+use super::checks::uploads::OpeningUploads;
 use super::context::{Context, Next, NodeConfig, NodeError};
 use super::disk::loans::Loans;
 use super::disk::matches;
@@ -52,7 +53,7 @@ use crate::notice::Notice;
 use crate::protocol::clock::Clock;
 use crate::protocol::event::{Event, Timer};
 use crate::protocol::step::{Heard, Input, Outputs, TestResult, TestTask};
-use crate::protocol::{Setup, State, first_sequence};
+use crate::protocol::{Setup, State, UnopenedRound, first_sequence};
 use crate::spread::Spread;
 use crate::store::Store;
 use crate::types::*;
@@ -78,6 +79,8 @@ pub struct Node {
 pub enum Command {
     /// Leave the run and stop.
     Leave,
+    /// Leave the run, but stay for as long as [`NodeStatus::unopened`] names a round. [`Command::Leave`] ends that stay.
+    LeaveWhenOpened,
 }
 
 /// The peer's status for its owner.
@@ -93,6 +96,10 @@ pub struct NodeStatus {
     pub alive: Vec<PeerId>,
     /// The voters' weights.
     pub weights: Vec<(PeerId, u64)>,
+    /// The reports of the validators that are alive.
+    pub duties: Vec<(PeerId, Duty)>,
+    /// The finished round that this leaving peer must still open to the validators.
+    pub unopened: Option<UnopenedRound>,
     /// Bytes sent and received.
     pub traffic: (u64, u64),
     /// Bytes of blobs on disk.
@@ -152,6 +159,7 @@ struct Driver {
     sync: ModelSync,
     storage: Storage,
     audits: Audits,
+    uploads: OpeningUploads,
     speed_tests: SpeedTests,
     entry_test: Option<EntryTest>,
     /// The id of the last training task that the trainer was given, and the task's round.
@@ -197,6 +205,7 @@ pub struct NodeBuilder {
     is_server: bool,
     stands_by: bool,
     goes_on_alone: bool,
+    votes_without_log: bool,
     lobby: Lobby,
     dropped_audits: mpsc::Receiver<AuditTask>,
 }
@@ -215,6 +224,7 @@ impl NodeBuilder {
             is_server: false,
             stands_by: false,
             goes_on_alone: false,
+            votes_without_log: false,
             lobby: Lobby::default(),
             dropped_audits: mpsc::channel(1).1,
         }
@@ -260,6 +270,14 @@ impl NodeBuilder {
     /// Sets whether this peer continues without absent voters that may only rest. Its work is discarded if they have gone on.
     pub fn going_on_alone(self, goes_on_alone: bool) -> Self {
         Self { goes_on_alone, ..self }
+    }
+
+    /// Sets whether this validator votes after the loss of its log, even if too few others can show that this is safe.
+    pub fn voting_without_log(self, votes_without_log: bool) -> Self {
+        Self {
+            votes_without_log,
+            ..self
+        }
     }
 
     /// Sets the receiver of the absent voters without which this peer does not train.
@@ -350,6 +368,7 @@ impl Driver {
         .serving_only(builder.is_server)
         .standing_by(builder.stands_by)
         .going_on_alone(builder.goes_on_alone)
+        .voting_without_log(builder.votes_without_log)
         .recalling(matches::read(&store)?)
         .waiting(builder.lobby.is_waiting());
         let has_ended = state.chain().has_ended(&config.run);
@@ -369,6 +388,7 @@ impl Driver {
         let reader = Reader::new(&agreed);
         let mut driver = Self {
             audits: Audits::new(store.traces()?, decided.subscribe()),
+            uploads: OpeningUploads::default(),
             speed_tests: SpeedTests::new(trainer.check_speed.clone()),
             entry_test: builder
                 .lottery
@@ -472,7 +492,9 @@ impl Driver {
                     self.step(Input::AuditDropped((audited.commit.slot, audited.member, task.draw)))?;
                 }
                 // If the channel is closed, nobody could stop this peer later.
-                Some(Command::Leave) | None = self.commands.recv(), if !self.shutdown.is_leaving() => self.leave()?,
+                command = self.commands.recv(), if !self.shutdown.is_hurried => {
+                    self.leave(command.unwrap_or(Command::Leave))?;
+                }
                 () = tokio::time::sleep(wake) => {}
                 _ = report.tick() => self.report()?,
             }
@@ -480,7 +502,7 @@ impl Driver {
             self.fire_timers()?;
             self.start_if_gathered()?;
             if self.state.is_relieved() {
-                self.leave()?;
+                self.leave(Command::Leave)?;
             }
             self.storage.follow(self.state.chain());
             if self.is_over() || (!self.state.is_server() && self.is_past_the_end()?) {

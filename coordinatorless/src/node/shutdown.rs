@@ -28,6 +28,8 @@ const BAN_GRACE: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub(super) struct Shutdown {
     leaving_at: Option<Instant>,
+    /// Whether the peer leaves even if the validators lack the opening of its last round.
+    pub is_hurried: bool,
     /// Whether the peer waits for its hand-over.
     is_waiting: bool,
     /// Whether the peer has waited for finished updates.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::checks::audits::AuditStage;
 use super::event::{Effect, Event};
 use super::slices::jobs::{Done, Job};
 use crate::chain::lottery::Proof;
@@ -22,6 +23,8 @@ pub(crate) enum Input<'a> {
     Tested(TestResult),
     /// The audit of a member's round, with this `draw`, has ended without a verdict.
     AuditDropped((Slot, PeerId, u8)),
+    /// Such an audit has reached another stage.
+    AuditMoved((Slot, PeerId, u8), AuditStage),
     /// A waiting founder begins round 1 with the peers that have made these requests to join.
     Gathered(Vec<Change>),
 }

@@ -13,11 +13,12 @@
 //!
 //! A peer that lost its log signs no commit, vote or regroup statement until the next decision. It first notes the loss
 //! in its new log. Otherwise, after a second restart in the same round, it would find an empty log that looks complete,
-//! and could contradict what it sent before the first restart.
+//! and could contradict what it sent before the first restart. A validator follows [its own rules](super::round::lost_log), and
+//! keeps the note until it votes as usual.
 //!
 //! Until the first record of a branch is decided, only this log knows of the branch: the store ends at the fork. A
 //! restarted peer continues on the branch that it began last. It still knows its regroup statements for all attempts,
-//! and its votes on all branches. Every decision empties the log, whatever its branch.
+//! and its votes on all branches. Otherwise every decision empties the log, whatever its branch.
 
 use crate::agreement::Agreement;
 use crate::chain::roster::Roster;

@@ -4,6 +4,7 @@
 use super::*;
 
 mod absence;
+mod accidents;
 mod bench;
 mod countersignatures;
 mod digests;

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use crate::types::{Hash, PeerId};
 
@@ -13,6 +14,7 @@ const WATCHED: usize = 3;
 struct Accumulator {
     root: Hash,
     auditors: BTreeSet<PeerId>,
+    asked_at: Option<Instant>,
 }
 
 /// Clones share their content.
@@ -30,12 +32,14 @@ impl Auditors {
         watched.push_front(Accumulator {
             root,
             auditors: BTreeSet::new(),
+            asked_at: None,
         });
     }
 
     pub(super) fn on_fetch(&self, member: PeerId, blob: Hash) {
         if let Some(accumulator) = self.watched().iter_mut().find(|one| one.root == blob) {
             accumulator.auditors.insert(member);
+            accumulator.asked_at = Some(Instant::now());
         }
     }
 
@@ -43,6 +47,11 @@ impl Auditors {
         for accumulator in self.watched().iter_mut() {
             accumulator.auditors.remove(member);
         }
+    }
+
+    /// The time of the last request for one of these accumulators.
+    pub fn asked_at(&self) -> Option<Instant> {
+        self.watched().iter().filter_map(|one| one.asked_at).max()
     }
 
     pub fn are_replaying(&self) -> bool {

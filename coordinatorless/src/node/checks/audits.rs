@@ -29,6 +29,7 @@ use crate::node::context::{Context, Next, NodeError, on_disk};
 use crate::node::exchange::fetch::fetch_contribution;
 use crate::node::model_sync::source_for_trainer;
 use crate::node::trainer::{ModelSource, TrainerCommand};
+use crate::protocol::AuditStage;
 use crate::protocol::event::Event;
 use crate::types::*;
 use crate::wire::Scheme;
@@ -77,6 +78,18 @@ impl AuditOutcome {
                 (one.commit.slot, one.member, audit.asked.task.draw)
             }
             Self::Trace(query, _) => (query.verdict.slot, query.verdict.member, query.verdict.draw),
+        }
+    }
+
+    /// Returns the stage in which the audit goes on after this outcome.
+    pub fn stage(&self) -> AuditStage {
+        match self {
+            Self::Opening(audit) if audit.answer.is_ok() => AuditStage::Replaying,
+            Self::Opening(audit) if audit.retry.has_refused() && matches!(audit.answer, Err(Unopened::Silent)) => {
+                AuditStage::Refused
+            }
+            Self::Trace(query, None) if query.retry.has_refused() => AuditStage::Refused,
+            _ => AuditStage::Asking,
         }
     }
 }

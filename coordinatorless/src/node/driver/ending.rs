@@ -2,11 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use super::Driver;
+use super::{Command, Driver};
 use crate::chain::members::MemberStatus;
 use crate::node::context::NodeError;
 use crate::node::linger::Demand;
 use crate::notice::Notice;
+use crate::protocol::UnopenedRound;
 use crate::protocol::event::{Event, Timer};
 
 /// How long a peer waits for its connections to close after the run's end. All peers stop at once then, and a goodbye to one
@@ -24,8 +25,15 @@ impl Driver {
         }
     }
 
+    pub(super) fn unopened_round(&self) -> Option<UnopenedRound> {
+        self.state
+            .unopened_round(self.now(), self.uploads.are_running(Instant::now()))
+    }
+
     pub(super) fn is_over(&mut self) -> bool {
-        let wall = Instant::now();
+        let (wall, net) = (Instant::now(), &self.context.net);
+        self.uploads
+            .observe(wall, net.auditors().asked_at(), net.blob_traffic().0);
         if let Some(text) = self
             .state
             .awaits_updates()
@@ -49,8 +57,13 @@ impl Driver {
         let is_behind = self.sync.model().is_some() && !self.sync.is_at(round);
         let is_due = self.shutdown.is_due(wall, finished, is_settled)
             && !self.state.awaits_auditors(now, is_audited)
+            && (self.shutdown.is_hurried || self.unopened_round().is_none())
             && !self.shutdown.awaits_model(wall, is_behind);
-        if is_due && let Some(round) = self.state.lost_update() {
+        if is_due && let Some(round) = self.state.withdrawn_round() {
+            self.notice(Notice::Warning(format!(
+                "this peer stops before round {round} has ended, so it withdraws its update, which earns no points; all earlier work counts"
+            )));
+        } else if is_due && let Some(round) = self.state.lost_update() {
             self.notice(Notice::Warning(format!(
                 "this peer's finished update of round {round} has not reached the other members in time, so it is lost, and earns no points; all earlier work counts"
             )));
@@ -105,7 +118,8 @@ impl Driver {
     }
 
     /// Tells the other members that this peer leaves, and stops once they can do without it.
-    pub(super) fn leave(&mut self) -> Result<(), NodeError> {
+    pub(super) fn leave(&mut self, command: Command) -> Result<(), NodeError> {
+        self.shutdown.is_hurried |= matches!(command, Command::Leave);
         if !self.shutdown.leave(Instant::now()) {
             return Ok(());
         }

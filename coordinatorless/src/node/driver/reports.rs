@@ -70,6 +70,8 @@ impl Driver {
             last: self.last.clone(),
             alive: self.state.alive(self.now()),
             weights: self.state.voters().iter().collect(),
+            duties: self.state.duties(self.now()),
+            unopened: self.unopened_round(),
             traffic: self.context.net.traffic(),
             disk: self.context.net.recent_disk_bytes(),
         };

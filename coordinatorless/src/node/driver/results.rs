@@ -129,10 +129,11 @@ impl Driver {
                 self.follow(next, TaskOutcome::Sync)
             }
             TaskOutcome::Audit(outcome) => {
+                let subject = outcome.subject();
+                self.step(Input::AuditMoved(subject, outcome.stage()))?;
                 let (state, now) = (&self.state, self.now());
                 let is_ready =
                     |member: &PeerId, slot: &Slot| state.alive(now).contains(member) && state.has_decided(member, slot);
-                let subject = outcome.subject();
                 let next = self.audits.finish(&self.context, state.chain(), &is_ready, outcome);
                 let dropped = next.iter().all(|one| matches!(one, Next::Notify(_))).then_some(subject);
                 self.follow(next, TaskOutcome::Audit)?;

@@ -1,5 +1,6 @@
 //! The audits that this peer must do (R24, R27), and its verdicts that it has not sent yet.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::chain::TrainingTask;
@@ -7,12 +8,26 @@ use crate::chain::audits::{self, AuditTask, Dispute, Key};
 use crate::chain::validators::Validators;
 use crate::protocol::context::{Context, Outbox};
 use crate::protocol::event::Effect;
+use crate::protocol::round::peers::Peers;
 use crate::types::*;
 
 /// A peer that leaves stays for so long after a record with its work, so that auditors can fetch its accumulators.
 const ANSWER_TIME: Micros = 3 * SECOND;
 /// It stays for them at most so long in all, because Docker gives ten seconds.
 const MAX_STAY: Micros = 6 * SECOND;
+/// A member that does not answer holds a validator's training up for this long. The validator asks for ten seconds at least, and
+/// short rounds must not leave its report behind.
+const PATIENCE: Micros = 11 * SECOND;
+
+/// The stage of an audit in progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AuditStage {
+    /// The auditor asks the member for its opening or its trace.
+    Asking,
+    /// The auditor goes on asking, but the member is online and has delivered nothing several times.
+    Refused,
+    Replaying,
+}
 
 /// A member whose opening this peer fetches, with the proof that this peer may replay it.
 type Selected = (PeerId, Option<SortitionProof>);
@@ -26,8 +41,8 @@ pub(in crate::protocol) struct Audits {
     /// The matches that this peer has found in rounds that can still be audited. They wait for several rounds, so the node stores
     /// them: a restart then neither loses their pay nor repeats their replays.
     matches: Vec<Verdict>,
-    /// Audits that this peer has already started.
-    started: BTreeSet<Key>,
+    /// Audits that this peer has already started, each with the time of its start.
+    started: BTreeMap<Key, (Micros, AuditStage)>,
     /// The started audits that have ended, with or without a verdict.
     done: BTreeSet<Key>,
     /// The members that sortition (a private random draw) selected this peer to audit, by branch
@@ -35,6 +50,8 @@ pub(in crate::protocol) struct Audits {
     selected: BTreeMap<(Branch, Round), Vec<Selected>>,
     /// The time at which the user asked to leave.
     left_at: Option<Micros>,
+    /// The last round whose record this peer got late, because it was away or behind.
+    missed_until: Round,
 }
 
 impl Audits {
@@ -53,20 +70,54 @@ impl Audits {
 
     /// Stops waiting for the audit with this round, member and draw.
     pub fn mark_done(&mut self, about: (Round, PeerId, u8)) {
-        let started = self.started.iter();
+        let started = self.started.keys();
         self.done.extend(started.filter(|key| (key.0, key.1, key.2) == about));
+    }
+
+    pub fn on_moved(&mut self, about: (Round, PeerId, u8), stage: AuditStage) {
+        let started = self.started.iter_mut();
+        for (_, (_, known)) in started.filter(|(key, _)| (key.0, key.1, key.2) == about) {
+            *known = stage;
+        }
+    }
+
+    /// Notes that this peer has been away or behind until now.
+    pub fn on_behind(&mut self, ctx: &Context) {
+        self.missed_until = ctx.chain.agreed.round;
+    }
+
+    /// Whether a verdict reports an opening as missing that this validator did not ask for in time. The fault may be its own.
+    pub fn is_unfair(&self, ctx: &Context, verdict: &Verdict) -> bool {
+        let is_report = verdict.draw == 0 && verdict.finding == Finding::NotOpened;
+        Validators::exist(&ctx.chain) && is_report && verdict.slot.round <= self.missed_until
+    }
+
+    fn running(&self) -> impl Iterator<Item = (&Key, &(Micros, AuditStage))> {
+        self.started.iter().filter(|(key, _)| !self.done.contains(*key))
     }
 
     /// Whether an audit of this peer is in progress.
     pub fn is_busy(&self) -> bool {
-        self.started.difference(&self.done).next().is_some()
+        self.running().next().is_some()
     }
 
-    /// Whether this peer is a validator that has not finished the audits of an earlier round. It then begins no training, and the
-    /// round waits for it until the deadline. Missing openings count too, or the wait would tell a member that it is drawn.
-    pub fn is_behind(&self, ctx: &Context) -> bool {
-        let mut running = self.started.difference(&self.done);
-        Validators::exist(&ctx.chain) && running.any(|(round, ..)| *round < ctx.chain.agreed.round)
+    /// The number of unfinished audits of earlier rounds, without those whose members do not answer. A missing opening counts
+    /// whether or not this peer would replay it, or the wait would tell a member that it is drawn.
+    pub fn backlog(&self, ctx: &Context, peers: &Peers) -> usize {
+        let is_due = |((round, member, ..), (began, stage)): &(&Key, &(Micros, AuditStage))| {
+            let goes_on = || match stage {
+                AuditStage::Asking => peers.is_alive(ctx, ctx.now, member),
+                AuditStage::Refused => false,
+                AuditStage::Replaying => true,
+            };
+            *round < ctx.chain.agreed.round && (ctx.now < began + PATIENCE || goes_on())
+        };
+        self.running().filter(is_due).count()
+    }
+
+    /// Whether this peer is a validator with a backlog. It then begins no training, and the round waits for it until the deadline.
+    pub fn is_behind(&self, ctx: &Context, peers: &Peers) -> bool {
+        Validators::exist(&ctx.chain) && self.backlog(ctx, peers) > 0
     }
 
     pub fn on_leave(&mut self, ctx: &Context) {
@@ -111,12 +162,15 @@ impl Audits {
         self.draw(ctx);
         let wanted: Vec<(Key, AuditTask)> = self.selected_audits(ctx).chain(disputes(ctx)).collect();
         let keys: BTreeSet<Key> = wanted.iter().map(|(key, _)| *key).collect();
-        self.started.retain(|key| keys.contains(key));
+        self.started.retain(|key, _| keys.contains(key));
         self.done.retain(|key| keys.contains(key));
         for (key, task) in wanted {
             let subject = (task.contribution.commit.slot, key.1, key.2);
             let is_known = |one: &Verdict| (one.slot, one.member, one.draw) == subject;
-            if !self.matches.iter().any(is_known) && self.started.insert(key) {
+            if !self.matches.iter().any(is_known)
+                && let Entry::Vacant(place) = self.started.entry(key)
+            {
+                place.insert((ctx.now, AuditStage::Asking));
                 out.push(Effect::Audit(task));
             }
         }

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::departure::has_withdrawn;
 use super::peers::Peers;
 use super::workers;
 use crate::chain::TrainingTask;
@@ -552,7 +553,7 @@ impl Contributions {
 
     /// Whether a record leaves out a contribution that had been available for `omission_secs` when the record arrived
     /// (no censorship, R12).
-    pub fn is_omitted_by(&self, ctx: &Context, record: &Record, arrived: Micros) -> bool {
+    pub fn is_omitted_by(&self, ctx: &Context, peers: &Peers, record: &Record, arrived: Micros) -> bool {
         let patience = micros(ctx.settings.timing.omission_secs);
         let named = |member: &PeerId| {
             record
@@ -564,7 +565,10 @@ impl Contributions {
             let index = ctx.topology.index_of(&one.member);
             let since = index.and_then(|index| self.quorum_since.get(&index));
             let long_available = since.is_some_and(|since| since + patience <= arrived);
-            long_available && one.commit.model_root == record.model_root && !named(&one.member)
+            long_available
+                && one.commit.model_root == record.model_root
+                && !named(&one.member)
+                && !has_withdrawn(ctx, peers, &one.member)
         })
     }
 
@@ -590,7 +594,10 @@ impl Contributions {
                 .iter()
                 .chain(&repeated)
                 .filter(|index| !heartbeat.held.contains(**index));
-            let commits = lacking.filter_map(|index| self.repeatable(ctx, *index));
+            // A validator that has restarted knows no commit, however old, and the round may be overdue.
+            let is_returning = || heartbeat.is_of_returning(ctx.topology.index_of(&id)?);
+            let is_urgent = heartbeat.duty.is_some() && is_returning() == Some(true);
+            let commits = lacking.filter_map(|index| self.repeatable(ctx, *index, is_urgent && own == Some(*index)));
             for one in commits.take(REPEATED_COMMITS) {
                 out.push(Effect::Send(id, Signed::from(one)));
             }
@@ -598,10 +605,10 @@ impl Contributions {
     }
 
     /// The commit of the member with this index, if this peer holds its blob, and if it is due to be sent again.
-    fn repeatable(&self, ctx: &Context, index: usize) -> Option<&Contribution> {
+    fn repeatable(&self, ctx: &Context, index: usize, is_urgent: bool) -> Option<&Contribution> {
         let member = ctx.topology.member_at(index)?;
         let (arrived, one) = (self.arrived.get(&member)?, self.commits.get(&member)?);
-        (is_repeat_due(ctx, *arrived) && self.held.contains(&one.commit.blob)).then_some(one)
+        ((is_urgent || is_repeat_due(ctx, *arrived)) && self.held.contains(&one.commit.blob)).then_some(one)
     }
 
     /// Members whose contribution this peer holds, as indices in the sorted list of active members.

@@ -86,6 +86,8 @@ pub(in crate::protocol) struct Peers {
     heard: BTreeMap<PeerId, (Micros, Round)>,
     /// The members whose heartbeats say that they only serve data.
     servers: BTreeSet<PeerId>,
+    /// The members that have asked to leave in the round in progress.
+    signed_off: BTreeSet<PeerId>,
     /// The last heartbeat that this peer sent to all.
     last_sent: Option<Signed>,
     /// The number of this peer's last heartbeat.
@@ -103,6 +105,7 @@ impl Peers {
             arrivals: BTreeMap::new(),
             heard: BTreeMap::new(),
             servers: BTreeSet::new(),
+            signed_off: BTreeSet::new(),
             last_sent: None,
             sequence,
             is_scheduled: false,
@@ -117,6 +120,7 @@ impl Peers {
         self.arrivals.retain(|id, _| members.contains(id));
         self.heard.retain(|id, _| members.contains(id));
         self.servers.retain(|id| members.contains(id));
+        self.signed_off.clear();
         self.is_scheduled = false;
     }
 
@@ -130,6 +134,17 @@ impl Peers {
     /// show that.
     pub fn on_direct_message(&mut self, ctx: &Context, from: PeerId) {
         self.heard.insert(from, (ctx.now, ctx.height().1));
+    }
+
+    /// Takes a member's request to leave. A validator sends one too, although no record takes it.
+    pub fn on_leave(&mut self, ctx: &Context, message: &Signed) {
+        if message.body.slot() == ctx.slot() {
+            self.signed_off.insert(message.signer);
+        }
+    }
+
+    pub fn has_signed_off(&self, id: &PeerId) -> bool {
+        self.signed_off.contains(id)
     }
 
     /// Returns the heartbeat of a message if it is newer than the signer's last one, and if its bitmaps fit the number
@@ -235,13 +250,14 @@ impl Peers {
         held: &BTreeSet<usize>,
         speeds: u32,
         was_away: bool,
+        duty: Option<Duty>,
         out: &mut Outbox,
     ) {
         self.is_scheduled = false;
-        // A peer that lost its log (R19) sends no heartbeats while it hears others. If it hears nobody, it may have
-        // been evicted, and then others answer only after it has sent something.
+        // A peer that lost its log (R19) sends no heartbeats while it hears others, unless it is a validator and reports the loss.
+        // If it hears nobody, it may have been evicted, and then others answer only after it has sent something.
         let hears_others = self.heard.values().any(|(at, _)| at + SUSPECT_AFTER > ctx.now);
-        if ctx.observing && hears_others {
+        if ctx.observing && hears_others && duty.is_none() {
             return;
         }
         let members = ctx.topology.len();
@@ -270,14 +286,18 @@ impl Peers {
             alive,
             heard,
             speeds,
+            duty,
             ..self.next_heartbeat(ctx)
         };
         let own = ctx.topology.index_of(&ctx.me());
 
         // A leaver delivers nothing further, so no proposer or summer should wait for it. That may be this peer itself.
-        let only_serves = ctx.is_server || (ctx.leaving && !was_away && own.is_some_and(|own| !held.contains(&own)));
+        let has_finished = ctx.leaving && !was_away && own.is_some_and(|own| !held.contains(&own));
+        let only_serves = ctx.is_server || has_finished || (ctx.observing && duty.is_some());
         if only_serves {
             self.servers.insert(ctx.me());
+        } else if !ctx.leaving {
+            self.servers.remove(&ctx.me());
         }
         match own {
             Some(own) if only_serves => heartbeat.mark_as_server(own, members),
@@ -357,7 +377,7 @@ impl Peers {
     }
 
     /// Whether this peer itself has heard the member within `time`.
-    fn heard_within(&self, ctx: &Context, now: Micros, id: &PeerId, time: Micros) -> bool {
+    pub fn heard_within(&self, ctx: &Context, now: Micros, id: &PeerId, time: Micros) -> bool {
         *id == ctx.me() || self.heard.get(id).is_some_and(|(at, _)| at + time > now)
     }
 
@@ -372,10 +392,18 @@ impl Peers {
         self.hears(ctx, now, id) || index().is_some_and(|index| confirm(self.alive_reports(ctx, now, index), index))
     }
 
-    /// Whether a member is alive, and not known to be on another branch.
+    /// Whether a member is alive, and not known to be on another branch, or to have suspended its voting.
     pub fn is_here(&self, ctx: &Context, id: &PeerId) -> bool {
         let is_elsewhere = |one: &Heartbeat| one.slot.branch != ctx.height().0;
-        self.is_alive(ctx, ctx.now, id) && !self.heartbeat(id).is_some_and(is_elsewhere)
+        self.is_alive(ctx, ctx.now, id)
+            && !self.heartbeat(id).is_some_and(is_elsewhere)
+            && self.voting(id) != Voting::Suspended
+    }
+
+    /// Returns whether a member has its log of votes, as far as its heartbeats tell.
+    pub fn voting(&self, id: &PeerId) -> Voting {
+        let duty = self.heartbeat(id).and_then(|one| one.duty);
+        duty.unwrap_or_default().voting
     }
 
     /// Whether the living voters on this branch have more than 2/3 of the weight.

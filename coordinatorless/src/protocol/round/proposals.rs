@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::contributions::Contributions;
 use super::forwarding::{self, Forwarding};
 use super::idle;
+use super::lost_log::LostLog;
 use super::peers::Peers;
 use super::workers;
 use crate::agreement::{Agreement, AgreementTimer, Output, Timeouts};
@@ -95,6 +96,23 @@ impl Proposals {
         self.agreement.set_timeouts(timeouts(ctx));
         self.agreement
             .start(ctx.now, branch, round, ctx.voters.clone(), &self.log)
+    }
+
+    /// Begins to vote in `view` of a round that this peer has only observed.
+    #[must_use]
+    pub fn resume(&mut self, ctx: &Context, view: View) -> Vec<Output> {
+        self.agreement.set_timeouts(timeouts(ctx));
+        self.agreement.start_in(ctx.now, ctx.height(), ctx.voters.clone(), view)
+    }
+
+    /// The view in progress, or 0 if this peer does not vote.
+    pub fn view(&self) -> View {
+        self.agreement.view()
+    }
+
+    #[must_use]
+    pub fn skip_to(&mut self, ctx: &Context, view: View) -> Vec<Output> {
+        self.agreement.skip_to(ctx.now, view)
     }
 
     /// Whether the engine has logged anything since the last decision.
@@ -219,6 +237,7 @@ impl Proposals {
         peers: &Peers,
         (contributions, sums): (&Contributions, &Sums),
         (speed_tests, entry_test): (&SpeedTests, &EntryTest),
+        lost_log: &LostLog,
         is_hurried: bool,
     ) -> Vec<Hash> {
         let Some(model) = ctx.model else { return Vec::new() };
@@ -244,7 +263,7 @@ impl Proposals {
                     && match ctx.is_sliced() {
                         true if one.sums.is_empty() => judged_at().is_none_or(|at| sums.are_passed_over(ctx, &[], at)),
                         true => sums.are_passed_over(ctx, &one.sums, one.arrived),
-                        false => judged_at().is_none_or(|at| contributions.is_omitted_by(ctx, &one.record, at)),
+                        false => judged_at().is_none_or(|at| contributions.is_omitted_by(ctx, peers, &one.record, at)),
                     }
             };
             let is_unconfirmed = || speed_tests.unconfirmed(ctx, peers, &one.record).is_some();
@@ -255,6 +274,7 @@ impl Proposals {
         let is_ready = |one: &&PendingProposal| {
             let mut named = one.update().iter();
             one.record.model_root == model
+                && lost_log.allows(ctx, &one.hash)
                 && named.all(|one| contributions.holds(&one.commit.blob) || planted(Bug::VoteWithoutHolding))
                 && (self.agreement.has_polka(&one.hash) || is_accepted(one))
         };

@@ -11,6 +11,7 @@ use crate::chain::slices::Sum;
 use crate::protocol::context::{Context, Outbox};
 use crate::protocol::round::contributions::{Contributions, complete_at};
 use crate::protocol::round::deadline::Deadline;
+use crate::protocol::round::departure::has_withdrawn;
 use crate::protocol::round::peers::Peers;
 use crate::protocol::round::workers;
 use crate::types::*;
@@ -128,7 +129,9 @@ impl Summing {
                     .commit_of(id)
                     .is_some_and(|one| one.commit.model_root == model_root)
             };
-            let is_input = |id: &PeerId| fits(id) && arrived(id).is_some_and(|(_, decodes)| decodes);
+            let is_input = |id: &PeerId| {
+                fits(id) && arrived(id).is_some_and(|(_, decodes)| decodes) && !has_withdrawn(ctx, peers, id)
+            };
             let inputs = contributions.commits().filter(|one| is_input(&one.member));
             let inputs: Vec<Contribution> = inputs.cloned().collect();
             if inputs.is_empty() {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use crate::chain::branches::{branch_base, branch_number};
 use crate::chain::forks::{Fork, Standing};
+use crate::chain::validators::Validators;
 use crate::chain::{ChainState, subject};
 use crate::notice::{Missed, Notice};
 use crate::protocol::branches::other_branches::Choice;
@@ -82,7 +83,10 @@ impl State {
             let bytes = bytes.or_else(|| are_late().then_some(0));
             self.ctx.deadline.on_exchange(self.ctx.now, bytes);
         }
-        if self.ctx.model.is_none() {
+        // A validator that was away gives the members time to reach it, and to deliver the work that they have finished meanwhile.
+        let is_back =
+            || Validators::include(&self.ctx.chain, &self.ctx.me()) && self.absence.listens(&self.ctx, &self.peers);
+        if self.ctx.model.is_none() || is_back() {
             self.ctx.deadline.on_applying(self.ctx.now);
         }
     }
@@ -114,8 +118,13 @@ impl State {
             notices: notices.clone(),
         });
         // The log is emptied only after the record is stored. So after a crash, this peer finds either the record or
-        // its votes on it.
-        self.out.push(Effect::ClearWal);
+        // its votes on it. The note of a lost log stays for as long as it matters.
+        let is_log_lost = self
+            .lost_log
+            .on_decided(round, Validators::include(&next, &self.ctx.me()));
+        if !is_log_lost {
+            self.out.push(Effect::ClearWal);
+        }
         self.proposals.on_log_cleared();
         self.logged_commits.clear();
         if self.ctx.model.is_some_and(|mine| mine != record.model_root) {
@@ -147,7 +156,7 @@ impl State {
         if has_new_members {
             self.connect(&self.ctx.chain.clone());
         }
-        self.start_round(true);
+        self.start_round(!is_log_lost);
         self.order_audits();
     }
 
@@ -326,6 +335,7 @@ impl State {
         self.sync.on_synced(&from);
         let to = self.ctx.chain.agreed.round;
         if to > first {
+            self.audits.on_behind(&self.ctx);
             self.out.notice(Notice::CaughtUp { from: first, to });
         }
         // A request to join names this peer's last round, and expires a few rounds later. So the best time to ask is

@@ -83,7 +83,11 @@ impl State {
             Message::Heartbeat => self.on_heartbeat(from, signed),
             Message::Commit => self.on_commit(signed),
             Message::Proposal | Message::Vote => self.on_ballot(signed),
-            Message::Join(_) | Message::Leave => self.pool.on_request(&self.ctx, Signed::clone(signed), &mut self.out),
+            Message::Join(_) => self.pool.on_request(&self.ctx, Signed::clone(signed), &mut self.out),
+            Message::Leave => {
+                self.peers.on_leave(&self.ctx, signed);
+                self.pool.on_request(&self.ctx, Signed::clone(signed), &mut self.out);
+            }
             Message::Verdict => self.pool.on_verdict(&self.ctx, Signed::clone(signed), &mut self.out),
             Message::Evidence => self.pool.on_evidence(&self.ctx, Signed::clone(signed), &mut self.out),
             Message::Speed => self.on_speed_claim(Signed::clone(signed)),
@@ -187,11 +191,14 @@ impl State {
         if self.is_ahead(message) {
             return;
         }
+        if let Body::Vote(vote) = &message.body {
+            self.lost_log.on_vote(&self.ctx, message.signer, vote);
+        }
         let outputs = self.proposals.on_message(&self.ctx, message);
         // Other members should not wait until this peer has logged and checked a proposal.
         self.proposals.forward(&self.ctx, &self.peers, &mut self.out);
         self.run_engine(outputs);
-        if self.proposals.has_objections() {
+        if self.proposals.has_objections() || !self.lost_log.may_lead() {
             self.vote_on_ready_proposals();
         }
         self.vote_on_speed_tests();

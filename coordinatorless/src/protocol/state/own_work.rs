@@ -1,5 +1,6 @@
 //! This peer's own part in a round: its training, its commit, its audits, and leaving.
 
+use crate::chain::validators::Validators;
 use crate::protocol::event::Effect;
 use crate::protocol::round::idle;
 use crate::protocol::{State, wal};
@@ -14,8 +15,11 @@ impl State {
         let trains = !self.ctx.leaving && !self.ctx.is_finished() && self.ctx.is_member(&self.ctx.me());
         if trains && !self.ctx.observing && !self.ctx.is_waiting && !self.regrouping.is_recovering() {
             self.publish_commit();
-            let is_free = !self.ctx.is_server && !self.audits.is_behind(&self.ctx);
-            if self.logged_commit().is_none() && is_free && self.awaited_voters(self.ctx.now).is_empty() {
+            let is_free = !self.ctx.is_server && !self.audits.is_behind(&self.ctx, &self.peers);
+            // A run with validators never forks, so a member that has followed it loses no work while they are away.
+            let is_current = Validators::exist(&self.ctx.chain) && !self.absence.is_returning();
+            let will_count = || is_current || self.awaited_voters(self.ctx.now).is_empty();
+            if self.logged_commit().is_none() && is_free && will_count() {
                 self.training.train(&self.ctx, &mut self.out);
             }
         }

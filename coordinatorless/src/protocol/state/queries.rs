@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use crate::chain::ChainState;
+use crate::chain::validators::Validators;
 use crate::protocol::State;
+use crate::protocol::round::departure::{self, UnopenedRound};
 use crate::protocol::round::idle;
 use crate::protocol::steering::amendments::OpenAmendment;
 use crate::types::*;
@@ -84,6 +86,16 @@ impl State {
         self.absence.awaited(&self.ctx, &self.peers, now)
     }
 
+    /// The newest report of each validator that is alive, this peer included.
+    pub(crate) fn duties(&self, now: Micros) -> Vec<(PeerId, Duty)> {
+        let validators = Validators::of(&self.ctx.chain).into_iter().flat_map(Validators::ids);
+        let duty = |id: PeerId| self.peers.heartbeat(&id).and_then(|one| one.duty).unwrap_or_default();
+        validators
+            .filter(|id| self.is_alive(now, id))
+            .map(|id| (id, duty(id)))
+            .collect()
+    }
+
     /// The verdicts of this peer's recent audits that have matched.
     pub(crate) fn own_matches(&self) -> &Vec<Verdict> {
         self.audits.matches()
@@ -143,6 +155,17 @@ impl State {
         let has_committed = own.is_some_and(|one| one.commit.tokens > 0);
         let expects_requests = has_committed || is_audited;
         self.audits.awaits_auditors(&self.ctx, now, expects_requests)
+    }
+
+    /// The round that this leaving peer has finished, and must still open to the validators (R56). `is_fetched`: they are
+    /// fetching an opening from it.
+    pub(crate) fn unopened_round(&self, now: Micros, is_fetched: bool) -> Option<UnopenedRound> {
+        departure::unopened_round(&self.ctx, (&self.peers, &self.contributions), now, is_fetched)
+    }
+
+    /// The round whose update this leaving peer withdraws from the validators if it stops now.
+    pub(crate) fn withdrawn_round(&self) -> Option<Round> {
+        departure::uncounted_round(&self.ctx, &self.contributions)
     }
 
     /// Whether this peer is leaving without a hand-over, although the members that stay need its signature (R30).

@@ -4,10 +4,12 @@ use std::sync::Arc;
 
 use crate::agreement::Output;
 use crate::chain::border::{applications_entry, countersignatures_entry, roster_entry, sums_entry};
+use crate::chain::validators::Validators;
 use crate::chain::{Draft, subject};
 use crate::protocol::State;
 use crate::protocol::event::{Effect, Timer};
-use crate::protocol::round::{caretaker, idle};
+use crate::protocol::round::departure::has_withdrawn;
+use crate::protocol::round::{caretaker, idle, lost_log};
 use crate::types::*;
 use crate::wire::{Body, Signed};
 
@@ -48,10 +50,11 @@ impl State {
     /// the deadline has passed, and then briefly for those that most voters hold (R10).
     pub(in crate::protocol) fn propose(&mut self) {
         self.move_deadline();
+        self.pass_over_absent_proposer();
         let (Some(view), Some(model_root)) = (self.proposals.awaited_view(), self.ctx.model) else {
             return;
         };
-        if self.absence.listens(&self.ctx, &self.peers) {
+        if self.absence.listens(&self.ctx, &self.peers) || !self.lost_log.may_lead() {
             return;
         }
         let required = self.regrouping.required_polka_view(view);
@@ -64,40 +67,84 @@ impl State {
             if self.regrouping.recovered_view() < required || !is_held {
                 return;
             }
-        } else if view == 0
-            && !self.is_lone_caretaker()
-            && (!self.leaving.is_cut_off(&self.ctx, &self.contributions) || self.sums.complete_at(&self.ctx).is_some())
-        {
-            // A hand-over waits for the last sums, because voters would refuse a record with only some of them.
-            let deadline = self.ctx.deadline.at();
-            if self.ctx.now < deadline {
-                let complete = match self.ctx.is_idle() {
-                    // Nobody knows how many applicants are still computing.
-                    _ if self.entry_test.is_running() => None,
-                    true => idle::complete_at(&self.ctx, &self.peers, &self.contributions),
-                    false if self.ctx.is_sliced() => self.sums.complete_at(&self.ctx),
-                    false => self.contributions.complete_at(&self.ctx, &self.peers),
-                };
-                match complete.filter(|at| *at < deadline) {
-                    Some(at) if at <= self.ctx.now => {}
-                    Some(at) => return self.out.push(Effect::SetTimer(Timer::Collect, at)),
-                    None if self.ctx.deadline.has_moved() => {
-                        return self.out.push(Effect::SetTimer(Timer::Collect, deadline));
-                    }
-                    None => return,
-                }
-            } else if !self.ctx.is_sliced() {
-                // Rare shards spread first, so the last ones that a peer gets are those that most voters have long held.
-                // These would refuse a record without them (R12). The other half of `fetch_secs` is for the proposal's way.
-                let until = deadline + micros(self.ctx.settings.timing.fetch_secs) / 2;
-                if self.ctx.now < until && self.contributions.lacks_widely_held(&self.ctx, model_root) {
-                    return self.out.push(Effect::SetTimer(Timer::Collect, until));
-                }
-            }
+        } else if view == 0 && self.awaits_work(model_root) {
+            return;
         }
         let record = self.draft_record(view, model_root);
         let outputs = self.proposals.propose(&self.ctx, view, record);
         self.run_engine(outputs);
+    }
+
+    /// Whether the first proposer should still wait for contributions. Sets the timer for the end of that wait.
+    fn awaits_work(&mut self, model_root: Hash) -> bool {
+        // A hand-over waits for the last sums, because voters would refuse a record with only some of them.
+        if self.is_lone_caretaker()
+            || (self.leaving.is_cut_off(&self.ctx, &self.contributions) && self.sums.complete_at(&self.ctx).is_none())
+        {
+            return false;
+        }
+        let deadline = self.ctx.deadline.at();
+        let until = if self.ctx.now < deadline {
+            let complete = match self.ctx.is_idle() {
+                // Nobody knows how many applicants are still computing.
+                _ if self.entry_test.is_running() => None,
+                true => idle::complete_at(&self.ctx, &self.peers, &self.contributions),
+                false if self.ctx.is_sliced() => self.sums.complete_at(&self.ctx),
+                false => self.contributions.complete_at(&self.ctx, &self.peers),
+            };
+            match complete.filter(|at| *at < deadline) {
+                Some(at) => at,
+                None if self.ctx.deadline.has_moved() => deadline,
+                None => return true,
+            }
+        } else if !self.ctx.is_sliced() && self.contributions.lacks_widely_held(&self.ctx, model_root) {
+            // Rare shards spread first, so the last ones that a peer gets are those that most voters have long held.
+            // These would refuse a record without them (R12). The other half of `fetch_secs` is for the proposal's way.
+            deadline + micros(self.ctx.settings.timing.fetch_secs) / 2
+        } else {
+            return false;
+        };
+        let waits = self.ctx.now < until;
+        if waits {
+            self.out.push(Effect::SetTimer(Timer::Collect, until));
+        }
+        waits
+    }
+
+    /// Whether the round may end: this peer would propose now, or the first view is over. Later views wait for no work.
+    fn is_round_due(&mut self) -> bool {
+        self.proposals.view() > 0 || self.ctx.model.is_some_and(|model_root| !self.awaits_work(model_root))
+    }
+
+    /// Ends a validator's wait for a first proposer that cannot propose, as soon as that proposal is due.
+    fn pass_over_absent_proposer(&mut self) {
+        let (ctx, peers) = (&self.ctx, &self.peers);
+        if !Validators::include(&ctx.chain, &ctx.me()) || self.proposals.view() > 0 {
+            return;
+        }
+        let first = ctx.voters.proposer(ctx.height().1, 0);
+        let is_absent = !peers.is_here(ctx, &first) && peers.has_quorum(ctx) && !self.absence.listens(ctx, peers);
+        if is_absent && self.is_round_due() {
+            let outputs = self.proposals.skip_first_proposer(&self.ctx);
+            self.run_engine(outputs);
+        }
+    }
+
+    /// Brings the validators into one view if the round needs one that has lost its log.
+    pub(in crate::protocol) fn align_views(&mut self) {
+        if let Some(view) = self.lost_log.tick(&self.ctx, &self.peers) {
+            let outputs = self.proposals.resume(&self.ctx, view);
+            return self.run_engine(outputs);
+        }
+        let own = self.proposals.view();
+        let common = lost_log::common_view(&self.ctx, &self.peers, own).filter(|view| *view > own);
+        if let Some(view) = common
+            && Validators::include(&self.ctx.chain, &self.ctx.me())
+            && self.is_round_due()
+        {
+            let outputs = self.proposals.skip_to(&self.ctx, view);
+            self.run_engine(outputs);
+        }
     }
 
     fn draft_record(&self, view: View, model_root: Hash) -> Record {
@@ -106,7 +153,11 @@ impl State {
         let (sums, contributions) = match carried {
             Some(_) => (Vec::new(), self.regrouping.recovered_contributions().cloned().collect()),
             None if ctx.is_sliced() => self.sums.proposal(ctx, &self.contributions),
-            None => (Vec::new(), self.contributions.available(ctx, model_root)),
+            None => {
+                let mut available = self.contributions.available(ctx, model_root);
+                available.retain(|one| !has_withdrawn(ctx, &self.peers, &one.member));
+                (Vec::new(), available)
+            }
         };
         // A silent member can speak just before the proposal arrives, and others then refuse the record. So this may cost
         // one view at most.
@@ -214,6 +265,7 @@ impl State {
             peers,
             (&self.contributions, &self.sums),
             (&self.speed_tests, &self.entry_test),
+            &self.lost_log,
             self.leaving.is_hurried(),
         );
         for hash in ready {

@@ -6,6 +6,7 @@ use crate::chain::audits::AuditTask;
 use crate::chain::ledger::Account;
 use crate::chain::trace_proof::{self, OpeningWindow};
 use crate::chain::validators::Validators;
+use crate::protocol::AuditStage;
 use crate::protocol::event::Event;
 use crate::protocol::step::Input;
 use crate::sim::adversary::audits::honest_finding;
@@ -26,17 +27,32 @@ impl World {
         let holds =
             |of: usize| self.peers[of].disk.openings.contains(&commit.blob) && (of == at || !self.liars.has(of));
         let is_passed_on = (0..self.peers.len()).any(|of| holds(of) && answers(of));
-        let is_shown = authors.into_iter().any(answers) && honest_finding(commit) != Finding::NotOpened;
+        let is_online = authors.into_iter().any(answers);
+        let is_shown = is_online && honest_finding(commit) != Finding::NotOpened;
+        let subject = (commit.slot, member, task.draw);
         if is_passed_on || (is_shown && self.fetches_pieces(at, &task.contribution)) {
             self.peers[at].disk.openings.insert(commit.blob);
+            self.move_audit(at, subject, AuditStage::Replaying);
             match task.only_opens() {
-                true => self.drop_audit(at, (commit.slot, member, task.draw)),
+                true => self.drop_audit(at, subject),
                 false => self.replay(at, task),
             }
         } else if self.chain(at).is_some_and(|chain| chain.agreed.round >= window.end) {
             self.event(at, self.peers[at].life, Event::Audited(trace_proof::not_opened(&task)));
         } else {
+            let stage = if is_online && !is_shown {
+                AuditStage::Refused
+            } else {
+                AuditStage::Asking
+            };
+            self.move_audit(at, subject, stage);
             self.request_opening_in(SECOND, at, task, window);
+        }
+    }
+
+    pub(super) fn move_audit(&mut self, at: usize, subject: (Slot, PeerId, u8), stage: AuditStage) {
+        if Validators::exist(&self.genesis) {
+            self.give(at, Input::AuditMoved(subject, stage));
         }
     }
 

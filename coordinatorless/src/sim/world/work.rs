@@ -9,6 +9,7 @@ use crate::chain::trace_proof::{
     self, MAX_UNANSWERED, OpeningWindow, ReplayCommitment, TRACE_TIMEOUT, TraceCheck, TraceRequest, TraceResponse,
 };
 use crate::chain::validators::Validators;
+use crate::protocol::AuditStage;
 use crate::protocol::event::{EncodedUpdate, Event};
 use crate::sim::adversary::audits;
 use crate::types::*;
@@ -282,6 +283,12 @@ impl World {
         let asked_in_time = *query.in_time.get_or_insert(in_time);
         let patient = self.now < query.began + TRACE_TIMEOUT.as_secs() * SECOND;
         if answer.is_none() && in_time && patient {
+            let stage = if silent {
+                AuditStage::Refused
+            } else {
+                AuditStage::Asking
+            };
+            self.move_audit(at, (slot, member, verdict.draw), stage);
             return self.query_trace_later(at, query);
         }
         let mut verdict = query.verdict;
