@@ -71,6 +71,8 @@ pub enum Cause {
     Resting,
     /// No peer and no mirror delivers a part of the text.
     TextMissing,
+    /// The run stops if one more validator fails, although it has enough of them to survive a fault.
+    NoSpareValidator,
     /// Only another release knows the cause.
     #[serde(other)]
     Other,
@@ -111,6 +113,7 @@ impl Diagnosis {
             | Cause::Removed
             | Cause::Resting
             | Cause::TextMissing
+            | Cause::NoSpareValidator
             | Cause::Other => State::Other,
         };
         let text = self.text.clone();

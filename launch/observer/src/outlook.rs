@@ -11,6 +11,7 @@ use crate::output::{count, thousands};
 use crate::peer_dir::json_file;
 use crate::place::Place;
 use crate::standing::Standing;
+use crate::validators::Margins;
 
 json_file!(Outlook, "outlook.json");
 
@@ -32,6 +33,9 @@ pub struct Outlook {
     /// Whether `murmur rest` works for this peer.
     pub can_rest: bool,
     pub standing: Standing,
+    /// Absent in a run without validators, and while the peer does not follow its run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub margins: Option<Margins>,
 }
 
 /// The blocks of a run's text, by the members that have them and are online.

@@ -102,11 +102,11 @@ impl PeerView {
                 text,
             }));
         }
-        // Only a peer that follows the run knows who has its text.
+        // Only a peer that follows the run knows who has its text, and how the validators are doing.
+        let is_listening = status.as_ref().is_some_and(Status::is_listening);
         let outlook = Outlook::read(path).map(|outlook| Outlook {
-            text: outlook
-                .text
-                .filter(|_| status.as_ref().is_some_and(Status::is_listening)),
+            text: outlook.text.filter(|_| is_listening),
+            margins: outlook.margins.filter(|_| is_listening),
             ..outlook
         });
         let can_rest = match (published, &outlook) {

@@ -1,10 +1,12 @@
-//! Tells users whom they trust in a run with validators.
+//! Tells users whom they trust in a run with validators, and how the validators are doing.
 
 use coordinatorless::chain::ChainState;
 use coordinatorless::config::RunConfig;
 use coordinatorless::internal::Validators;
-use coordinatorless::types::PeerId;
+use coordinatorless::types::{Duty, PeerId, Voting};
+use serde::{Deserialize, Serialize};
 
+use crate::output::count;
 use crate::peer_dir::OwnSettings;
 
 /// With fewer validators, the run survives no fault.
@@ -12,6 +14,42 @@ pub const FEWEST_SAFE: usize = 4;
 
 /// The end of the evidence against a convicted validator, which is not banned.
 pub const KEEPS_ITS_VOTE: &str = ". A validator keeps its vote until the others replace it";
+
+/// The figures that warn before a run with validators stops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Margins {
+    /// The voting validators that this peer hears beyond a quorum. It is negative while the run waits for them.
+    pub spare_validators: i64,
+    /// The most overdue audits that one of these validators has.
+    pub audit_backlog: u64,
+    /// The rounds since the last statement was accepted, or since the run's start.
+    pub statement_age_rounds: u64,
+}
+
+impl Margins {
+    /// `duties` are the reports of the validators that this peer hears. Returns `None` in a run without validators.
+    pub fn of(chain: &ChainState, duties: &[(PeerId, Duty)]) -> Option<Self> {
+        let (quorum, agreed) = (Validators::of(chain)?.quorum(), &chain.agreed);
+        let voting = duties.iter().filter(|(_, duty)| duty.voting != Voting::Suspended);
+        Some(Self {
+            spare_validators: voting.count() as i64 - quorum as i64,
+            audit_backlog: duties.iter().map(|(_, duty)| duty.backlog).max().unwrap_or(0).into(),
+            statement_age_rounds: agreed.round.0.saturating_sub(agreed.statements.accepted.0),
+        })
+    }
+
+    pub fn in_words(&self) -> String {
+        let spare = match u64::try_from(self.spare_validators) {
+            Ok(spare) => format!("has {}", count(spare, "spare validator")),
+            Err(_) => format!("lacks {}", count(self.spare_validators.unsigned_abs(), "validator")),
+        };
+        format!(
+            "The run {spare}. The validators are {} behind, and have signed no statement for {}.",
+            count(self.audit_backlog, "audit"),
+            count(self.statement_age_rounds, "round")
+        )
+    }
+}
 
 /// Returns the steps that each validator replays in a round at most, under these settings.
 pub fn audit_steps(config: &RunConfig) -> u64 {

@@ -89,6 +89,7 @@ class Join(_Network, total=False):
     among_friends: bool | None
     go_on_alone: bool | None
     new_key: bool | None
+    vote_without_log: bool | None
 
 
 class _Hardware(Common, total=False):

@@ -90,6 +90,9 @@ pub struct JoinArgs {
     /// Train even if half of the votes or more are absent, because these members are gone for good. If they continue the run after all, this work is discarded.
     #[arg(long)]
     go_on_alone: bool,
+    /// Let a validator that has lost its directory vote, although too few validators with theirs are online. If absent members know a later round, the run then has two histories.
+    #[arg(long)]
+    vote_without_log: bool,
     /// Agree that a run of Murmur 0.4.0 or earlier, in which absent members kept their say, continues among friends. The last member online can then take it.
     #[arg(long)]
     among_friends: bool,
@@ -154,6 +157,7 @@ impl JoinArgs {
             mode: mode(self.meet.as_deref()),
             last_round: self.rounds,
             go_on_alone: self.go_on_alone,
+            vote_without_log: self.vote_without_log,
             among_friends: self.among_friends,
             follow,
             has_new_ticket: self.ticket.is_some() && self.meet.is_none(),

@@ -15,6 +15,7 @@ pub(crate) mod directory;
 mod farewell;
 pub(crate) mod invocation;
 mod last_copy;
+mod last_round;
 pub(super) mod machine;
 mod migration;
 mod needs;

@@ -29,7 +29,7 @@ use observer::place::{Intent, Place};
 use observer::sets::SetEval;
 use observer::standing::Standing;
 use observer::stored_state::newest_state;
-use observer::validators::KEEPS_ITS_VOTE;
+use observer::validators::{KEEPS_ITS_VOTE, Margins};
 use tokio::sync::{mpsc, watch};
 use trainer::eval::HeldOut;
 
@@ -47,6 +47,7 @@ mod sizing;
 mod status;
 mod tokens;
 mod traffic;
+mod validators;
 mod verdicts;
 mod votes;
 
@@ -83,6 +84,8 @@ pub struct Reporter {
     val_loss: Option<f64>,
     /// The round and the model with which this peer stopped last time. It has printed that round already.
     stopped_at: Option<(u64, Hash)>,
+    /// Whether the model has been as far as `stopped_at` since this start.
+    has_recovered: bool,
     /// The rounds and models that earlier starts have logged, until this start gets beyond them.
     logged: BTreeMap<u64, Hash>,
     last_round_at: Instant,
@@ -143,7 +146,9 @@ impl Reporter {
         Self {
             run: context.run(),
             stopped_at: former.as_ref().map(|former| (former.round, former.model_root)),
+            has_recovered: false,
             logged: logged_rounds(&dir),
+            loss: former.as_ref().and_then(|former| former.loss),
             val_loss: former.and_then(|former| former.val_loss),
             flow: Traffic::new(&shared.peer.local),
             amended: Hash::default(),
@@ -174,7 +179,6 @@ impl Reporter {
             losses: shared.losses.clone(),
             traffic: (0, 0),
             reported_traffic: (0, 0),
-            loss: None,
             last_round_at: Instant::now(),
             catch_up: None,
             catch_up_cost: (0, 0.0),
@@ -637,7 +641,7 @@ impl Reporter {
         self.learning.lineage = self.losses.lineage(&self.context, &node.chain);
         self.learning.has_read(self.sets.sets());
         self.follow_amendments(&node.chain);
-        self.write_outlook(&node.chain);
+        self.write_outlook(node);
         let health = self.judge_health(node);
         let is_idle = node.chain.is_idle(&self.context.config) || self.checkup.gathering.is_some();
         let trains = |id| {
@@ -657,13 +661,14 @@ impl Reporter {
         let (tokens_per_sec, points_per_sec) = self.averages.paces();
         self.write_about(&node.chain);
         self.flow.show_download(&self.net, &self.progress).await;
+        let (round, model_root) = self.shown_model(node);
         let status = Status {
             run: self.run,
             name: self.context.config.name.clone(),
             branch: agreed.branch,
-            round: node.model.map_or(0, |(round, _)| round.0),
+            round,
             record: agreed.record,
-            model_root: node.model.map(|(_, root)| root).unwrap_or_default(),
+            model_root,
             loss: self.loss,
             val_loss: self.val_loss,
             tokens: agreed.tokens,
@@ -696,6 +701,16 @@ impl Reporter {
         self.watch_disk(node.disk);
     }
 
+    /// Returns the round and the root of the model. While a restarted peer rebuilds its model, these are the ones with which it
+    /// has stopped, because scripts expect that the round never falls back.
+    fn shown_model(&mut self, node: &NodeStatus) -> (u64, Hash) {
+        let present = node.model.map(|(round, root)| (round.0, root)).unwrap_or_default();
+        let is_ahead = |(round, _): &(u64, Hash)| present.0 < *round && *round <= node.chain.agreed.round.0;
+        let former = self.stopped_at.filter(|former| !self.has_recovered && is_ahead(former));
+        self.has_recovered = former.is_none();
+        former.unwrap_or(present)
+    }
+
     fn write_about(&mut self, chain: &ChainState) {
         let (last, context) = (chain.charter().last_id(), &self.context);
         if self.described.replace(last) != Some(last)
@@ -710,7 +725,8 @@ impl Reporter {
         }
     }
 
-    fn write_outlook(&mut self, chain: &ChainState) {
+    fn write_outlook(&mut self, node: &NodeStatus) {
+        let chain = &*node.chain;
         let trains = !chain.is_trained(&self.context.config) && self.checkup.gathering.is_none();
         self.checkup.place = match Place::of(chain, &self.context.config, &self.me, &self.intent) {
             // The founder has not begun the run yet.
@@ -720,6 +736,7 @@ impl Reporter {
         let mut outlook = Outlook {
             text: copying::copies(&self.context).filter(|_| trains),
             can_rest: self.invocation.can_rest(),
+            margins: Margins::of(chain, &node.duties),
             ..Outlook::of(chain, &self.context.config, &self.me, self.checkup.place)
         };
         if votes::may_yield(chain) || !self.checkup.awaited_voters.borrow().is_empty() {

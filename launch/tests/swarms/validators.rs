@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use coordinatorless::ticket::Ticket;
 use serde_json::Value;
 
 use crate::common::{
@@ -106,6 +107,18 @@ fn four_validators_survive_one_crash_wait_after_two_and_pay_the_strangers() {
             ],
         )
     });
+    until(home, "the alarm", 60, || {
+        let status = status(home, "x");
+        status["health"]["cause"] == "no_spare_validator" && status["outlook"]["margins"]["spare_validators"] == 0
+    });
+    let posted: Ticket = must(home, "ticket --dir x").parse().unwrap();
+    let mut named = Vec::from_iter(
+        posted.peers[1..5]
+            .iter()
+            .map(|peer| peer.id.to_string()[..8].to_owned()),
+    );
+    named.sort_by_key(|id| ids.iter().position(|one| one == id));
+    assert_eq!(named, ids, "a ticket names all validators after its author");
     drop(c);
     until(home, "a stranger names both", 90, || {
         status_says(home, "x", &["waits for its validators"]) && {

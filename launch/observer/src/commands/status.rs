@@ -228,6 +228,9 @@ fn print_own(status: &Status, outlook: Option<&Outlook>, totals: &Totals) {
                 .inspect(|text| println!("{label:<8} {text}"));
         }
     }
+    if let Some(margins) = outlook.and_then(|outlook| outlook.margins) {
+        println!("margins  {}", margins.in_words());
+    }
     println!("members");
 }
 

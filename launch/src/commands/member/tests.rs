@@ -7,7 +7,13 @@ use crate::commands::Command;
 use crate::peer::lifecycle::restart;
 
 /// The options that cross a rest on the command line, each with a sample.
-const CARRIED: [&str; 4] = ["--rounds=7", "--go-on-alone", "--log=debug", "--dir=/elsewhere"];
+const CARRIED: [&str; 5] = [
+    "--rounds=7",
+    "--go-on-alone",
+    "--vote-without-log",
+    "--log=debug",
+    "--dir=/elsewhere",
+];
 /// The arguments that have done their work before a rest can begin, or whose effect is in the peer's directory by then.
 const USED_UP: &str = "run set continue accept-contested private open steward wait-for unsafe-economics show-economics ticket new-key among-friends";
 /// The options with which no peer rests, and the one that does the carrying.

@@ -29,6 +29,8 @@ pub struct Invocation {
     pub last_round: Option<u64>,
     /// `--go-on-alone`.
     pub go_on_alone: bool,
+    /// `--vote-without-log`.
+    pub vote_without_log: bool,
     /// `--among-friends`.
     pub among_friends: bool,
     /// The digits of `--follow`. `peer.toml` lacks them until the run's records have completed them.

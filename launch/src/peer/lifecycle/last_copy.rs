@@ -50,7 +50,7 @@ impl LastCopy {
         tokio::select! {
             () = self.stay(limit) => {}
             () = sleep(limit.unwrap_or(Duration::MAX)) => {
-                if is_staying(self.machine.phase()) {
+                if self.machine.phase().is_staying() {
                     complain("the others have not copied all of the text in time, so this peer signs off; start it again to let them finish");
                 }
             }
@@ -76,7 +76,7 @@ impl LastCopy {
         };
         tokio::select! {
             () = copied => {}
-            () = self.machine.until(|phase| !is_staying(phase)) => {}
+            () = self.machine.until(|phase| !phase.is_staying()) => {}
         }
     }
 
@@ -92,10 +92,6 @@ impl LastCopy {
             false => 0,
         }
     }
-}
-
-fn is_staying(phase: Phase) -> bool {
-    matches!(phase, Phase::Leaving(_, Reason::Stay(_)))
 }
 
 /// Returns `None` if a user at a terminal can end the stay.

@@ -158,6 +158,7 @@ impl NodeExtras {
             .serving_only(!shared.trains())
             .standing_by(shared.role == Role::Standby)
             .going_on_alone(!shared.machine.invocation.awaits_voters())
+            .voting_without_log(shared.machine.invocation.vote_without_log)
             .awaited_voters(self.awaited_voters)
             .lacks_source(self.lacks_source)
             .lobby(shared.lobby.clone())

@@ -32,7 +32,7 @@ pub enum Phase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
     Signal(StopSignal),
-    /// After this signal, the peer stays until the others have its text. A further signal only ends that stay.
+    /// After this signal, the peer stays until the others have its text or its last round. A further signal only ends that stay.
     Stay(StopSignal),
     /// The [`Allowance`] no longer suits the role.
     Schedule,
@@ -110,7 +110,7 @@ pub enum Event {
     Loaded,
     Tick(Allowance),
     Signal(StopSignal),
-    /// A peer that was told to stop finds that the others need its text.
+    /// A peer that was told to stop finds that the others need its text or its last round.
     StayBegins,
     StayEnds,
     Stopped(Outcome),
@@ -176,7 +176,9 @@ fn end(phase: Phase, outcome: Outcome, mode: Mode) -> End {
 
     match (phase, outcome) {
         (Leaving(_, Reason::Signal(_) | Reason::Stay(_)), Outcome::Failed(code)) => End::Failed(code),
-        (Leaving(_, Reason::Signal(signal)), Outcome::Unfinished) if preempts(signal, mode) => End::Preempted,
+        (Leaving(_, Reason::Signal(signal) | Reason::Stay(signal)), Outcome::Unfinished) if preempts(signal, mode) => {
+            End::Preempted
+        }
         (_, Outcome::Failed(_)) if phase.role() == Role::Standby => End::Rest,
         (_, Outcome::Failed(code)) => End::Failed(code),
         (_, Outcome::RunEnded) => End::Done,
@@ -201,6 +203,10 @@ impl Phase {
 
     pub fn is_stopping(self) -> bool {
         matches!(self, Self::Leaving(..) | Self::Over(_))
+    }
+
+    pub fn is_staying(self) -> bool {
+        matches!(self, Self::Leaving(_, Reason::Stay(_)))
     }
 
     /// Returns the phase as other processes see it.

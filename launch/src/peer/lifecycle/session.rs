@@ -7,10 +7,12 @@ use anyhow::{Context, Result};
 use coordinatorless::net::{Net, NetEvent};
 use coordinatorless::node::{Command, Lobby, NodeStatus};
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 
 use super::directory::OpenPeer;
 use super::invocation::Mode;
 use super::last_copy::LastCopy;
+use super::last_round::LastRound;
 use super::machine::Machine;
 use super::parts::{Parts, Wiring};
 use super::phase::{Event, Phase};
@@ -130,7 +132,14 @@ fn accompany(shared: &Shared<'_>, leave: mpsc::Sender<Command>, tasks: &mut Task
     let machine = Arc::clone(shared.machine);
     if machine.invocation.is_reachable() {
         let copier = copying::run(context.clone(), net.clone(), lobby.clone(), peer.local.is_server());
-        tasks.spawn("copying", copier);
+        let machine = machine.clone();
+        // A census of a peer that closes its network would reach nobody, and find the only copy of the text here.
+        tasks.spawn("copying", async move {
+            tokio::select! {
+                () = copier => {}
+                () = machine.until(Phase::is_stopping) => {}
+            }
+        });
     }
     tasks.spawn("keyboard", waiting::listen(lobby.clone()));
     let refusal = admission::leave_if_refused(net.clone(), context.config.clone(), status.clone(), leave.clone());
@@ -146,10 +155,11 @@ fn accompany(shared: &Shared<'_>, leave: mpsc::Sender<Command>, tasks: &mut Task
         tasks.spawn("repair", task);
     }
     let last_copy = LastCopy::new(shared);
+    let last_round = LastRound::new(shared, leave);
     tasks.spawn("leaving", async move {
         machine.until(Phase::is_stopping).await;
+        let stopped_at = Instant::now();
         last_copy.hand_over().await;
-        // Sending fails only if the node has ended.
-        let _ = leave.send(Command::Leave).await;
+        last_round.sign_off(stopped_at).await;
     });
 }

@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use super::conditions::{Condition, Conditions, Kind};
 use super::lag::{Lag, Position};
 use super::pace::{Pace, Signs};
+use super::validators::ValidatorWatch;
 use super::verdicts::Verdicts;
 use super::{ending, votes};
 use crate::peer::context::RunContext;
@@ -68,6 +69,7 @@ pub struct Checkup {
     idle_validator: Option<&'static str>,
     lag: Lag,
     pace: Pace,
+    validators: ValidatorWatch,
     verdicts: Verdicts,
 }
 
@@ -95,6 +97,7 @@ impl Checkup {
             reason: None,
             idle_validator: None,
             lag: Lag::default(),
+            validators: ValidatorWatch::default(),
             verdicts: Verdicts::default(),
         }
     }
@@ -167,6 +170,11 @@ impl Checkup {
             all.list.extend(self.pace.judge(signs, now).filter(|_| !is_caretaker));
         } else {
             all.list.extend(self.of_missing_updates(Cause::Stalled));
+        }
+        // Validators stop by themselves after the end.
+        if !node.chain.has_ended(&self.context.config) && self.gathering.is_none() {
+            all.list
+                .extend(self.validators.judge(node, &self.me, self.dir.path(), now));
         }
         let disk = disk_health(&self.dir);
         all.list

@@ -12,6 +12,8 @@ pub enum Kind {
     Gathering,
     StandingBy,
     Removed,
+    /// The run needs validators that have lost their logs.
+    LostLogs,
     /// The run is paused or has finished training, and too few members answer.
     IdleWithoutQuorum,
     /// Self-repair has paused the run, or the run's last model is ruined.
@@ -33,6 +35,8 @@ pub enum Kind {
     Starting,
     /// The loss has exploded, or is worse than at the start.
     Diverged,
+    /// The run stops if one more validator fails.
+    NoSpareValidator,
     /// This peer's branch may yield to another one.
     Contested,
     /// Half of the votes are silent.
@@ -40,6 +44,8 @@ pub enum Kind {
     Serving,
     Healthy,
     SilentValidators,
+    /// The validators lag with their audits or their statements.
+    ValidatorsBehind,
     Straggler,
     SlowRound,
     /// The model learns less than it could, for example because it overfits.
@@ -58,6 +64,8 @@ impl Kind {
             ),
             Self::Contested | Self::SilentVoters => headline.kind == Self::Alone,
             Self::Straggler | Self::SilentValidators => headline.cause == Cause::Healthy,
+            Self::NoSpareValidator => matches!(headline.cause, Cause::Healthy | Cause::Starting | Cause::NotCounted),
+            Self::ValidatorsBehind => matches!(headline.cause, Cause::Healthy | Cause::NoSpareValidator),
             Self::SlowRound => matches!(headline.cause, Cause::Healthy | Cause::Starting),
             Self::Diverged | Self::PoorLearning | Self::FewVerdicts => true,
             _ => false,

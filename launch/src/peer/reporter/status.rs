@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use coordinatorless::chain::ledger::Ledger;
 use coordinatorless::chain::members;
+use coordinatorless::internal::Validators;
 use coordinatorless::net::Net;
 use coordinatorless::node::{Arrival, Lobby, NodeStatus};
 use coordinatorless::ticket::{PeerAddr, Ticket};
@@ -81,7 +82,8 @@ fn push_recent<T>(recent: &mut VecDeque<T>, newest: T) {
 }
 
 /// Returns a ticket, with which others can join: the hash of the last record (what the members agreed on in a
-/// round), and the addresses of this peer, of other members and of serving peers. Returns `None` if nobody can reach this peer.
+/// round), and the addresses of this peer, of the validators, of other members and of serving peers.
+/// Returns `None` if nobody can reach this peer.
 pub fn ticket(run: RunId, node: &NodeStatus, own: &PeerAddr, net: &Net, lobby: &Lobby) -> Option<String> {
     let agreed = &node.chain.agreed;
     if own.direct.is_empty() && own.relay.is_none() {
@@ -89,6 +91,10 @@ pub fn ticket(run: RunId, node: &NodeStatus, own: &PeerAddr, net: &Net, lobby: &
     }
     let alive = |addr: &PeerAddr| addr.id != own.id && node.alive.contains(&addr.id);
     let known: Vec<PeerAddr> = net.known().iter().map(PeerAddr::from).collect();
+    // Validators come first, even those that are away now: other members may leave for good.
+    let is_validator = |addr: &PeerAddr| addr.id != own.id && Validators::include(&node.chain, &addr.id);
+    let mut others: Vec<&PeerAddr> = known.iter().filter(|addr| is_validator(addr) || alive(addr)).collect();
+    others.sort_by_key(|addr| (!is_validator(addr), !alive(addr)));
     let serving = lobby
         .callers()
         .into_iter()
@@ -97,7 +103,7 @@ pub fn ticket(run: RunId, node: &NodeStatus, own: &PeerAddr, net: &Net, lobby: &
         .filter_map(|one| known.iter().find(|addr| addr.id == one.id && !alive(addr)))
         .take(TICKET_SERVERS)
         .collect();
-    let members = std::iter::once(own).chain(known.iter().filter(|addr| alive(addr)));
+    let members = std::iter::once(own).chain(others);
     let peers = members
         .take(TICKET_PEERS - servers.len())
         .chain(servers)

@@ -86,7 +86,7 @@ fn waiting_for_validators(awaited: &[PeerId], dir: &Path) -> String {
     )
 }
 
-fn all_in_words(ids: &[PeerId], dir: &Path) -> String {
+pub fn all_in_words(ids: &[PeerId], dir: &Path) -> String {
     let names = Names::read(dir);
     Vec::from_iter(ids.iter().map(|id| label(*id, names.get(id)))).join(" and ")
 }
@@ -106,23 +106,6 @@ pub fn lacking_validators(node: &NodeStatus, config: &RunConfig, dir: &Path) -> 
     (!awaited.is_empty() && !node.chain.has_ended(config)).then(|| waiting_for_validators(&awaited, dir))
 }
 
-/// Names the validators that this peer does not hear, and says how many more the run can spare.
-fn silent_validators(all: Validators<'_>, node: &NodeStatus, dir: &Path) -> Option<Condition> {
-    let silent = Vec::from_iter(all.ids().filter(|id| !node.alive.contains(id)));
-    let risk = match (all.count() - silent.len()).checked_sub(all.quorum()) {
-        None => "The run cannot decide without them.",
-        Some(0) => "The run stops if one more validator fails.",
-        Some(_) => "The run goes on.",
-    };
-    (!silent.is_empty()).then(|| {
-        Kind::SilentValidators.harmless(format!(
-            "This peer does not hear {} of the validators: {}. {risk}",
-            silent.len(),
-            all_in_words(&silent, dir)
-        ))
-    })
-}
-
 /// Says that this peer cannot fetch the data of the current model, and what its user can do.
 pub const LACKING_UPDATES: &str = "This peer waits for the run's last updates, and does not train; its log says what it cannot fetch. Keep this peer running, and ask absent members to start theirs (murmur join).";
 
@@ -137,10 +120,10 @@ pub fn may_yield(chain: &ChainState) -> bool {
     rivals(chain).is_some()
 }
 
-/// Says why this peer's work may not count, if half of the votes are missing. In a run with validators, names the silent ones.
+/// Says why this peer's work may not count, if half of the votes are missing.
 pub fn doubt(node: &NodeStatus, dir: &Path) -> Option<Condition> {
-    if let Some(all) = Validators::of(&node.chain) {
-        return silent_validators(all, node, dir);
+    if Validators::exist(&node.chain) {
+        return None;
     }
     if let Some((rivals, contested)) = rivals(&node.chain).zip(node.chain.agreed.contested.as_ref()) {
         return Some(Kind::Contested.harmless(format!(

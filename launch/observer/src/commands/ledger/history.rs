@@ -51,7 +51,9 @@ impl fmt::Display for Line<'_> {
             Cause::Founded => "was one of the run's first members",
             Cause::Joined => "became a member",
             Cause::Left => "left the run",
-            Cause::Evicted => "delivered no work for too long and is no longer a member",
+            Cause::Evicted => {
+                "is no longer a member, because it had no recent work, or no sufficient entry test in an open run"
+            }
             Cause::CutOff => "was cut off; the others went on without it, on a new branch",
             Cause::Convicted {
                 round,

@@ -116,6 +116,9 @@ struct PageView {
     /// The last round with training, once training is complete.
     trained_round: Option<u64>,
     standing: Option<Standing>,
+    /// Says how the validators are doing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    margins: Option<String>,
     status: Option<Status>,
     about: Option<About>,
     /// The data sets, if the run has several.
@@ -131,6 +134,7 @@ impl PageView {
             Audience::Owner => format!("This peer {}", peer.before_status()),
             Audience::Public { .. } => "This peer has not worked yet.".to_owned(),
         });
+        let margins = peer.outlook.as_ref().and_then(|outlook| outlook.margins);
         let standing = peer.outlook.map(|outlook| outlook.standing);
         let is_private = admission == Admission::Private;
         if let Some(status) = &mut peer.status {
@@ -149,6 +153,7 @@ impl PageView {
             },
             trained_round,
             standing,
+            margins: margins.map(|margins| margins.in_words()),
             status: peer.status,
             about: peer.about,
             sets: peer.sets,

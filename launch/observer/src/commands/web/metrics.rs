@@ -8,6 +8,7 @@ use crate::peer_view::PeerView;
 /// Returns every number that a graph or an alarm can use, or `None` before the peer has started.
 pub fn text(peer: &PeerView, trained: Option<RoundTrained>) -> Option<String> {
     let (status, is_live) = (peer.status.as_ref()?, peer.is_live);
+    let margins = peer.outlook.as_ref().and_then(|outlook| outlook.margins);
     let metrics = [
         ("up", "1 while the peer runs", Some(f64::from(is_live))),
         (
@@ -41,6 +42,21 @@ pub fn text(peer: &PeerView, trained: Option<RoundTrained>) -> Option<String> {
             "open_amendments",
             "amendments on which the members are voting",
             is_live.then_some(peer.amendments.open.len() as f64),
+        ),
+        (
+            "spare_validators",
+            "voting validators that this peer hears beyond a quorum",
+            margins.map(|margins| margins.spare_validators as f64),
+        ),
+        (
+            "audit_backlog",
+            "overdue audits of the validator that has the most",
+            margins.map(|margins| margins.audit_backlog as f64),
+        ),
+        (
+            "statement_age_rounds",
+            "rounds since the validators signed their last statement",
+            margins.map(|margins| margins.statement_age_rounds as f64),
         ),
         ("tokens", "tokens that the run has counted", Some(status.tokens as f64)),
         ("tokens_per_second", "speed of the run", Some(status.tokens_per_sec)),
@@ -79,6 +95,36 @@ pub fn text(peer: &PeerView, trained: Option<RoundTrained>) -> Option<String> {
 mod tests {
     use super::*;
     use crate::events::{Status, example_status};
+    use crate::outlook::Outlook;
+    use crate::validators::Margins;
+
+    #[test]
+    fn only_a_run_with_validators_has_their_margins() {
+        let served = |margins| {
+            let peer = PeerView {
+                status: Some(example_status()),
+                outlook: Some(Outlook {
+                    margins,
+                    ..Outlook::default()
+                }),
+                ..PeerView::default()
+            };
+            text(&peer, None).unwrap()
+        };
+        assert!(!served(None).contains("validators"));
+        let served = served(Some(Margins {
+            spare_validators: -1,
+            audit_backlog: 2,
+            statement_age_rounds: 3,
+        }));
+        for line in [
+            "murmur_spare_validators -1",
+            "murmur_audit_backlog 2",
+            "murmur_statement_age_rounds 3",
+        ] {
+            assert!(served.lines().any(|one| one == line), "{served}");
+        }
+    }
 
     #[test]
     fn every_metric_of_the_last_release_is_served() {

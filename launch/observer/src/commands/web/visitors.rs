@@ -83,6 +83,7 @@ fn in_words(cause: Cause) -> &'static str {
         Cause::Stalled => "No round has ended for a long time.",
         Cause::Resting => "This peer rests, so the page may be behind the run.",
         Cause::TextMissing => "This peer cannot get a part of the text.",
+        Cause::NoSpareValidator => "The run stops if one more validator fails.",
         _ => "This peer does not work as it should, so the page may be behind the run.",
     }
 }

@@ -114,7 +114,7 @@ function draw(update) {
   members(status);
   at("private").hidden = !update.is_private;
   const { ticket, founder, validators, place } = update.standing ?? {};
-  at("standing").textContent = [ticket, founder, validators, place].filter(Boolean).join(" ");
+  at("standing").textContent = [ticket, founder, validators, update.margins, place].filter(Boolean).join(" ");
   join(update.is_private ? null : status.ticket, update.join_options ?? "");
   at("sample").parentElement.hidden = !update.may_join;
   at("news").parentElement.classList.toggle("wide", !update.may_join);
