@@ -94,7 +94,11 @@ impl State {
             Body::Heartbeat(_) => self.on_heartbeat(from, signed),
             Body::Commit(_) => self.on_commit(signed),
             Body::Proposal(_) | Body::Vote(_) => self.on_ballot(signed),
-            Body::Join(_) | Body::Leave(_) => self.pool.on_request(&self.ctx, Signed::clone(signed), &mut self.out),
+            Body::Join(_) => self.pool.on_request(&self.ctx, Signed::clone(signed), &mut self.out),
+Body::Leave(_) => {
+self.peers.on_leave(&self.ctx, signed);
+self.pool.on_request(&self.ctx, Signed::clone(signed), &mut self.out);
+}
             Body::Verdict(_) => self.pool.on_verdict(&self.ctx, Signed::clone(signed), &mut self.out),
             Body::Evidence(_) => self.pool.on_evidence(&self.ctx, Signed::clone(signed), &mut self.out),
             Body::Speed(_) => self.on_speed_claim(Signed::clone(signed)),
@@ -208,11 +212,14 @@ impl State {
         if self.is_ahead(message) {
             return;
         }
+        if let Body::Vote(vote) = &message.body {
+            self.lost_log.on_vote(&self.ctx, message.signer, vote);
+        }
         let outputs = self.proposals.on_message(&self.ctx, message);
         // Other members should not wait until this peer has logged and checked a proposal.
         self.proposals.forward(&self.ctx, &self.peers, &mut self.out);
         self.run_engine(outputs);
-        if self.proposals.has_objections() {
+        if self.proposals.has_objections() || !self.lost_log.may_lead() {
             self.vote_on_ready_proposals();
         }
         self.vote_on_speed_tests();
