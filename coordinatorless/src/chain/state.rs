@@ -457,9 +457,11 @@ impl ChainState {
             });
             contested.since = round;
         }
-        // Open audits, disputes and speed tests end with the old branch, since their signed messages are valid only
-        // there.
-        next.agreed.auditable_rounds.clear();
+        // Disputes and speed tests end with the old branch, since their signed messages are valid only there. Its rounds
+        // still take the matches that auditors have found, but no new dispute.
+        for open in &mut next.agreed.auditable_rounds {
+            open.settled = open.work.iter().map(|claim| claim.member).collect();
+        }
         next.agreed.disputes.clear();
         next.agreed.speed_tests.clear();
         next.update_voters(config);

@@ -236,7 +236,9 @@ impl ChainState {
         if member.is_some_and(|one| one.status == MemberStatus::Banned) {
             return Err("about a member that is already banned");
         }
-        if (verdict.slot.run, verdict.slot.branch) != (slot.run, slot.branch) {
+        // The proofs of a match bind it to the round's seed and trace, so it outlasts a regroup (R20).
+        let is_proven = verdict.draw == 0 && verdict.finding == Finding::Match;
+        if verdict.slot.run != slot.run || (verdict.slot.branch != slot.branch && !is_proven) {
             return Err(UNEXPECTED);
         }
         if verdict.finding == Finding::TraceWithheld && Validators::exist(self) {
