@@ -129,7 +129,10 @@ impl ChainState {
         let was_idle = self.is_idle(config);
         match was_idle {
             true => next.count_presence(record, base),
-            false => next.count_work(config, record, base),
+            false => {
+                let has_leaver = entries.membership.iter().any(|one| matches!(one, Change::Leave(..)));
+                next.count_work(config, record, base, has_leaver);
+            }
         }
         if entries.roster.is_some() {
             next.disarm_absent(config, record, self);
@@ -301,8 +304,9 @@ impl ChainState {
     }
 
     /// Updates the members that were assigned work from the state `base`: their points, their speeds, and the roots of
-    /// their accumulators (what they have learned but not sent yet; R7, R13, R29).
-    fn count_work(&mut self, config: &RunConfig, record: &Record, base: &Self) {
+    /// their accumulators (what they have learned but not sent yet; R7, R13, R29). If the record `has_leaver`, a hand-over
+    /// may have ended the training early (R30). A few steps then cost no more speed than a missed round.
+    fn count_work(&mut self, config: &RunConfig, record: &Record, base: &Self, has_leaver: bool) {
         let assignment = base.assignment(config);
         let (round, batch) = (record.slot.round, base.batch_tokens(config));
         let horizon = self.remembered_rounds(config);
@@ -328,7 +332,9 @@ impl ChainState {
             if has_spare_time && tokens > 0 {
                 member.speed = assignment::speed_with_spare_time(member.speed, fastest);
             }
-            member.speed = assignment::speed_after(member.speed, quota, tokens / batch);
+            let speed_after = |done| assignment::speed_after(member.speed, quota, done);
+            let least = if has_leaver { speed_after(0) } else { 0 };
+            member.speed = speed_after(tokens / batch).max(least);
             member.missed_rounds = if tokens > 0 {
                 0
             } else {
