@@ -116,6 +116,12 @@ impl Context {
         self.chain.next_slot()
     }
 
+    /// Whether a slot is on this peer's branch, or is that of a recent record from before a regroup.
+    pub fn is_on_chain(&self, slot: &Slot) -> bool {
+        let decided = self.history.get(&slot.round);
+        slot.branch == self.chain.agreed.branch || decided.is_some_and(|(_, one)| one.record.slot == *slot)
+    }
+
     pub fn is_member(&self, id: &PeerId) -> bool {
         self.chain.is_active(id)
     }

@@ -93,9 +93,7 @@ impl Audits {
         let (mut early, due): (Vec<_>, Vec<_>) = std::mem::take(&mut self.withheld)
             .into_iter()
             .partition(must_be_withheld);
-        early.retain(|verdict| {
-            verdict.slot.branch == chain.agreed.branch && chain.auditable(verdict.slot.round).is_some()
-        });
+        early.retain(|verdict| ctx.is_on_chain(&verdict.slot) && chain.auditable(verdict.slot.round).is_some());
         self.withheld = early;
         self.matches
             .retain(|verdict| chain.auditable(verdict.slot.round).is_some());
@@ -138,7 +136,9 @@ impl Audits {
             // The time to ask for the traces of such a round would end before the replay, so a match would not count.
             let is_stale = round < chain.agreed.round
                 && chain.agreed.round.next() >= audits::trace_request_deadline(&ctx.config.verification, round);
-            if was_member && !is_stale && auditable.can_select(&me) {
+            // A round from before a regroup takes only the matches that auditors have already found.
+            let is_here = decided.record.slot.branch == branch;
+            if was_member && is_here && !is_stale && auditable.can_select(&me) {
                 let drawn = chain.selection(&ctx.config, auditable);
                 for member in decided.record.contributions.iter().map(|one| one.member) {
                     let is_selected = |lot| drawn.selects(&me, &member, lot);

@@ -54,6 +54,11 @@ fn is_settled(ctx: &Context, culprit: &PeerId, evidence: &Evidence) -> bool {
     member.is_none_or(|member| evidence.first.0.slot.round <= member.weightless_until)
 }
 
+/// Whether a record could contain this verdict. A match on a discarded branch fails only by its proofs, which are checked once.
+fn is_awaited(ctx: &Context, signed: &SignedVerdict) -> bool {
+    ctx.is_on_chain(&signed.verdict.slot) && ctx.chain.awaits_verdict(signed)
+}
+
 fn is_early(ctx: &Context, signed: &SignedVerdict) -> bool {
     ctx.chain.must_be_withheld(&ctx.config.verification, &signed.verdict)
 }
@@ -74,7 +79,7 @@ impl Pool {
         let (chain, scheme) = (&ctx.chain, ctx.scheme);
         self.requests
             .retain(|_, change| chain.check_change(&ctx.config, change, scheme).is_ok());
-        self.verdicts.retain(|_, verdict| chain.awaits_verdict(verdict));
+        self.verdicts.retain(|_, verdict| is_awaited(ctx, verdict));
         self.evidence
             .retain(|_, evidence| chain.check_evidence(evidence, scheme).is_ok());
     }
@@ -206,7 +211,7 @@ impl Pool {
             !Validators::exist(&ctx.chain)
                 && self.verdicts.len() >= MAX_WAITING.max(4 * ctx.chain.limits(&ctx.config).verdicts)
         };
-        if self.verdicts.contains_key(&key) || is_full() || !ctx.chain.awaits_verdict(&signed) {
+        if self.verdicts.contains_key(&key) || is_full() || !is_awaited(ctx, &signed) {
             return;
         }
         match ctx.chain.check_audit(&ctx.config, &signed, ctx.scheme) {
