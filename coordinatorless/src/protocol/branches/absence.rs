@@ -237,10 +237,10 @@ fn is_witness(ctx: &Context, peers: &Peers, id: &PeerId) -> Option<bool> {
 }
 
 /// Returns the living members, without those that may have just returned. These wait themselves, and would leave a branch to
-/// the newcomers.
+/// the newcomers. A member on this branch counts only once its heartbeats show that it has stayed, so not while it catches up.
 fn survivors(ctx: &Context, peers: &Peers, now: Micros) -> Vec<PeerId> {
-    let may_have_returned =
-        |id: &PeerId| is_witness(ctx, peers, id) == Some(false) || peers.has_stale_heartbeat(ctx, id);
+    let is_unproven = |id: &PeerId| peers.is_here(ctx, id) && is_witness(ctx, peers, id) != Some(true);
+    let may_have_returned = |id: &PeerId| *id != ctx.me() && (is_unproven(id) || peers.has_stale_heartbeat(ctx, id));
     let mut alive = peers.alive(ctx, now);
     alive.retain(|id| !may_have_returned(id));
     alive
