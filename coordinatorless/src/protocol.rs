@@ -488,9 +488,9 @@ impl State {
             self.order_audits();
         }
         self.release_round();
-        // An empty commit may have waited for a verdict to arrive, and training for absent voters.
-        self.continue_training();
         self.hand_over();
+        // An empty commit may have waited for a verdict to arrive, and training for absent voters or a hand-over.
+        self.continue_training();
         self.vote_on_early_proposals();
         self.propose();
         self.regrouping.repeat_proof(&mut self.out);

@@ -60,7 +60,7 @@ impl Shutdown {
         self.has_awaited_updates = true;
         self.is_waiting = true;
         Some(format!(
-            "waiting until the finished updates of this round have arrived, so that they count; stopping takes at most {} s",
+            "waiting until the updates of this round have arrived, so that they count; stopping takes at most {} s",
             MAX_WITH_UPDATES.as_secs()
         ))
     }

@@ -129,18 +129,29 @@ pub struct TrainedRound {
     pub trace: Trace,
 }
 
-/// Cancels training tasks. They are numbered; all up to some number are cancelled at once.
+/// Cancels training tasks, or ends them early. They are numbered; all up to some number are stopped at once.
 #[derive(Clone, Default, Debug)]
-pub struct Stop(Arc<AtomicU64>);
+pub struct Stop {
+    cancelled: Arc<AtomicU64>,
+    finished: Arc<AtomicU64>,
+}
 
 impl Stop {
     /// Cancels every task up to `id`.
     pub fn up_to(&self, id: u64) {
-        self.0.fetch_max(id, Ordering::Relaxed);
+        self.cancelled.fetch_max(id, Ordering::Relaxed);
     }
     /// Returns whether task `id` is still wanted.
     pub fn wants(&self, id: u64) -> bool {
-        self.0.load(Ordering::Relaxed) < id
+        self.cancelled.load(Ordering::Relaxed) < id
+    }
+    /// Lets every task up to `id` end after its present step. Its result is still wanted.
+    pub fn finish_up_to(&self, id: u64) {
+        self.finished.fetch_max(id, Ordering::Relaxed);
+    }
+    /// Returns whether task `id` should take a further step.
+    pub fn wants_step(&self, id: u64) -> bool {
+        self.wants(id) && self.finished.load(Ordering::Relaxed) < id
     }
 }
 

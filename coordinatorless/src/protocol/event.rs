@@ -156,6 +156,8 @@ pub enum Effect {
     Train(TrainingTask),
     /// Stop training for this round. Its result is not wanted any more.
     StopTraining(Round),
+    /// End the running training after its present step, as if its time were over. Its result is still wanted.
+    FinishTraining,
     /// Fetch the shards of a contribution and check that they decode, then give [`Event::BlobHeld`] or
     /// [`Event::BlobBad`]. The state machine repeats this effect, with all providers known by then, until it gets one
     /// of these events. The first provider is the member itself.

@@ -121,6 +121,8 @@ struct Peer {
     /// The clock that the peer's state machine sees. It evens out jumps of the machine's clock.
     clock: Clock,
     training: Option<TrainingTask>,
+    /// The time from the first step of that training to the end of its last one.
+    training_time: std::ops::Range<Micros>,
     /// Decided records that the peer has not applied to its model yet, oldest first.
     applying: Vec<Arc<CertifiedRecord>>,
     fetching: BTreeSet<Hash>,
@@ -149,6 +151,7 @@ impl Peer {
             timers: BTreeMap::new(),
             clock: Clock::default(),
             training: None,
+            training_time: 0..0,
             applying: Vec::new(),
             fetching: BTreeSet::new(),
             jobs: BTreeMap::new(),

@@ -66,6 +66,7 @@ impl Driver {
             }
             Effect::StopTraining(round) if self.training.1 <= round => self.trainer.stop.up_to(self.training.0),
             Effect::StopTraining(_) => {}
+            Effect::FinishTraining => self.trainer.stop.finish_up_to(self.training.0),
             Effect::Fetch {
                 member,
                 commit,

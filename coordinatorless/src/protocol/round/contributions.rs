@@ -89,6 +89,15 @@ impl Training {
         out.push(Effect::Train(task));
     }
 
+    /// Moves the end of the running task to now, so that the steps so far can count.
+    pub fn finish(&mut self, ctx: &Context, out: &mut Outbox) {
+        let has_time = |local: &&mut LocalRound| local.ended.is_none() && ctx.now < local.task.until;
+        if let Some(local) = self.local.as_mut().filter(has_time) {
+            local.task.until = ctx.now;
+            out.push(Effect::FinishTraining);
+        }
+    }
+
     /// Takes the result of a task. Ignores it if the task was stopped, or belongs to a branch that this peer has left.
     pub fn on_trained(&mut self, ctx: &Context, branch: Branch, round: Round, update: Option<EncodedUpdate>) {
         let is_running =
@@ -462,13 +471,12 @@ impl Contributions {
         lacking.any(|one| one.commit.model_root == model_root && self.is_held_by_quorum(ctx, one))
     }
 
-    /// Whether a living member has finished an update that a record could count soon, but not yet. Sums need the updates of most members.
+    /// Whether a living member has finished an update that a record could count soon, but not yet. In a round that sums by slice,
+    /// an update is on its way until the record.
     pub fn are_on_their_way(&self, ctx: &Context, peers: &Peers) -> bool {
-        if ctx.is_sliced() {
-            return self.quorum_arrived(ctx).is_some();
-        }
+        let is_pending = |one: &Contribution| ctx.is_sliced() || !self.has_arrived(ctx, one);
         let mut finished = self.commits.values().filter(|one| one.commit.tokens > 0);
-        finished.any(|one| !self.has_arrived(ctx, one) && peers.is_alive(ctx, ctx.now, &one.member))
+        finished.any(|one| is_pending(one) && peers.is_alive(ctx, ctx.now, &one.member))
     }
 
     /// Whether a member's contribution is available, or does not decode.

@@ -28,12 +28,13 @@ impl Delivery {
         self.exchanging_until = 0;
     }
 
-    pub fn update(&mut self, ctx: &Context, peers: &Peers, contributions: &Contributions, is_hurried: bool) {
+    /// `expects_updates`: the round is hurried, and updates are about to be finished or to arrive.
+    pub fn update(&mut self, ctx: &Context, contributions: &Contributions, expects_updates: bool) {
         if ctx.leaving {
             let own = contributions.commit_of(&ctx.me());
             self.finished = own.filter(|one| one.commit.tokens > 0).map(|one| one.commit.slot.round);
         }
-        if is_hurried && contributions.are_on_their_way(ctx, peers) {
+        if expects_updates {
             self.exchanging_until = ctx.now + CHECKED_WITHIN;
         }
     }

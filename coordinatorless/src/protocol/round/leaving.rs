@@ -1,10 +1,12 @@
 //! Leaving in good order: a member stays until the others can vote and sign statements without it (R30).
 //!
 //! Most members just send their request and stop. If the others need the leavers ([`crate::chain::handover`]), two
-//! records follow at once: the first has the requests and opens a hand-over, the second has its signatures. Neither waits
-//! for training, because a round may take ten minutes and a service manager gives a minute. So a hand-over costs the
-//! unfinished work of one round. Without it, the others would have to regroup, or statements would stop. Updates that are finished
-//! get time to arrive (`delivery.rs`), and those that are nearly finished a few seconds.
+//! records follow at once: the first has the requests and opens a hand-over, the second has its signatures. Without
+//! them, the others would have to regroup, or statements would stop.
+//!
+//! A round may take ten minutes, and a service manager gives little more than one. So the members that stay end their training
+//! after the present step, and the first record counts these updates once they have arrived (`delivery.rs`). Nobody trains for
+//! the second record.
 //!
 //! Members with at most a fifth of the weight may not take over the statements. They still get the votes, with one record,
 //! because their work would otherwise be discarded when the leavers return. If no worker stays, a serving peer may get both
@@ -25,8 +27,12 @@ use crate::types::*;
 
 /// In a hurried round, voters wait for the first proposer this much longer than for later ones. It may have left.
 const PROPOSER_GRACE: Micros = 2 * SECOND;
-/// A hurried round goes on for this long if its updates are being exchanged, or are about to be.
+/// A hurried round goes on for this long if its updates are being exchanged.
 const EXCHANGE_GRACE: Micros = 6 * SECOND;
+/// A hurried round waits this long for members to end their step, and to encode their updates.
+const FINISHING: Micros = 20 * SECOND;
+/// Training waits this long for the signatures of a hand-over, which would end its round.
+const SIGNING: Micros = 2 * SECOND;
 /// A leaver stops waiting if the living voters have had no quorum for this long.
 const QUORUM_GRACE: Micros = 5 * SECOND;
 /// A leaver that has passed its votes on stays this long, so that the record reaches its heirs.
@@ -46,6 +52,8 @@ pub(in crate::protocol) struct Leaving {
     signatures: BTreeMap<PeerId, EvmSignature>,
     /// The time since which the round in progress should end at once.
     hurried_since: Option<Micros>,
+    /// Whether the round in progress is expected to end with the signatures of a hand-over, before any training.
+    holds_training: bool,
     /// The number of rounds that must pass to make up for the hurried ones.
     owed_rounds: u64,
     /// The last time at which this peer was leaving, and the living voters had a quorum.
@@ -59,7 +67,8 @@ pub(in crate::protocol) struct Leaving {
 
 impl Leaving {
     /// Drops the signatures that the chain does not wait for any more.
-    pub fn start_round(&mut self, ctx: &Context) {
+    pub fn start_round(&mut self, ctx: &Context, peers: &Peers) {
+        self.holds_training = expects_signatures(ctx, peers);
         self.owed_rounds = match self.hurried_since.take() {
             Some(_) => self.owed_rounds + ROUNDS_PER_HURRY,
             None => self.owed_rounds.saturating_sub(1),
@@ -102,12 +111,21 @@ impl Leaving {
         let is_signed = is_urgent && chain.would_accept(|id| self.signatures.contains_key(id));
         // One hand-over needs two records.
         let most = (config.membership.weight_window / 2).clamp(2, MAX_HURRIED);
-        let may_hurry = ctx.model.is_some() && self.owed_rounds + ROUNDS_PER_HURRY <= most * ROUNDS_PER_HURRY;
+        let may_hurry = self.owed_rounds + ROUNDS_PER_HURRY <= most * ROUNDS_PER_HURRY;
         let heirs = heirs_of_votes(ctx, peers, leavers);
         let is_ready = heirs.iter().any(|heir| holds_work_of(ctx, peers, heir, leavers));
-        let is_hurried = may_hurry && (is_signed || is_ready || chain.needs_leavers(config, leavers, is_alive));
+        let should_hurry = may_hurry && (is_signed || is_ready || chain.needs_leavers(config, leavers, is_alive));
+        self.holds_training &= should_hurry || ctx.now < ctx.round_began + SIGNING;
+        let is_hurried = should_hurry && ctx.model.is_some();
         self.hurried_since = is_hurried.then(|| self.hurried_since.unwrap_or(ctx.now));
-        self.delivery.update(ctx, peers, contributions, is_hurried);
+        let is_finishing = |since: Micros| {
+            ctx.now < since + FINISHING
+                && !self.holds_training
+                && is_anybody_training(ctx, peers, contributions, leavers)
+        };
+        let is_expected = |since: Micros| is_finishing(since) || contributions.are_on_their_way(ctx, peers);
+        let expects_updates = self.hurried_since.is_some_and(is_expected);
+        self.delivery.update(ctx, contributions, expects_updates);
         if ctx.leaving {
             self.left_at.get_or_insert(ctx.now);
             self.bequeathed_at = (!heirs.is_empty()).then_some(ctx.now).or(self.bequeathed_at);
@@ -122,6 +140,11 @@ impl Leaving {
     /// Whether voters accept an early proposal. They do so during the grace too, since the proposer may know of no update.
     pub fn is_hurried(&self) -> bool {
         self.hurried_since.is_some()
+    }
+
+    /// Whether this peer begins no training, because a hand-over is about to end the round.
+    pub fn holds_training(&self) -> bool {
+        self.holds_training
     }
 
     /// Whether signatures wait for a record.
@@ -149,25 +172,20 @@ impl Leaving {
 
     /// Whether the first proposer should propose without waiting for contributions.
     pub fn is_cut_off(&self, ctx: &Context, contributions: &Contributions) -> bool {
-        self.cutoff(ctx, contributions).is_some_and(|at| ctx.now >= at)
+        self.cutoff(contributions).is_some_and(|at| ctx.now >= at)
     }
 
-    fn cutoff(&self, ctx: &Context, contributions: &Contributions) -> Option<Micros> {
+    fn cutoff(&self, contributions: &Contributions) -> Option<Micros> {
         let since = self.hurried_since?;
-        let training = micros(ctx.settings.timing.train_secs);
-        let left = (ctx.round_began + training).saturating_sub(since);
-        let is_nearly_trained = !ctx.is_idle() && 2 * left <= training.min(EXCHANGE_GRACE);
         let is_exchanging = contributions.commits().any(|one| one.commit.tokens > 0);
-        let has_grace = is_exchanging || is_nearly_trained;
-        let earliest = if has_grace { since + EXCHANGE_GRACE } else { since };
+        let earliest = if is_exchanging { since + EXCHANGE_GRACE } else { since };
         Some(self.delivery.exchanging_until().clamp(earliest, since + MAX_DELIVERY))
     }
 
     /// Whether the first proposer of a hurried round has had enough time.
     pub fn is_proposal_overdue(&self, ctx: &Context, contributions: &Contributions) -> bool {
         let patience = micros(ctx.settings.timing.view_timeout_secs) + PROPOSER_GRACE;
-        self.cutoff(ctx, contributions)
-            .is_some_and(|at| ctx.now >= at + patience)
+        self.cutoff(contributions).is_some_and(|at| ctx.now >= at + patience)
     }
 
     /// Whether this peer is leaving, and the others still need it.
@@ -221,6 +239,22 @@ impl Leaving {
     pub fn load(&self) -> usize {
         self.signatures.len()
     }
+}
+
+/// Whether the last record has removed signers that now hand over, and the round has the time to wait for their signatures.
+fn expects_signatures(ctx: &Context, peers: &Peers) -> bool {
+    let (chain, timing) = (&ctx.chain, &ctx.settings.timing);
+    let last = ctx.history.get(&chain.agreed.round);
+    micros(timing.train_secs) + 2 * SIGNING <= micros(timing.collect_secs)
+        && chain.is_statement_urgent(&ctx.config, |id| peers.is_alive(ctx, ctx.now, id))
+        && last.is_some_and(|(before, _)| before.active().any(|id| chain.has_left(&id)))
+}
+
+/// Whether a living member that stays has batches, and has sent no commit yet.
+fn is_anybody_training(ctx: &Context, peers: &Peers, contributions: &Contributions, leavers: &[PeerId]) -> bool {
+    let working = ctx.assignment.members.iter().map(|(id, _)| id);
+    let mut staying = working.filter(|id| !leavers.contains(id) && !peers.is_server(id));
+    !ctx.is_idle() && staying.any(|id| !contributions.has_commit_of(id) && peers.is_here(ctx, id))
 }
 
 /// Returns the members that could train on if a record took the votes of the `leavers`, and that get no hand-over. There

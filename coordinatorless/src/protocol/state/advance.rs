@@ -51,7 +51,7 @@ impl State {
         let early_commits = self.contributions.start_round(&self.ctx, &self.peers);
         self.pool.start_round(&self.ctx);
         self.amendments.start_round(&self.ctx);
-        self.leaving.start_round(&self.ctx);
+        self.leaving.start_round(&self.ctx, &self.peers);
         let wants_place = || self.pool.own_request(&self.ctx).is_some();
         self.entry_test.start_round(&self.ctx, wants_place, &mut self.out);
         self.test_requests.start_round(&self.ctx);
@@ -177,9 +177,9 @@ impl State {
         let sent = ended.map(|end| end.max(self.ctx.round_began));
         let (span, busy) = self.training.take_spent(now);
         let is_counted = record.contributions.iter().any(|one| one.member == self.ctx.me());
-        // A hand-over ends the round before anybody has finished. That is no fault of this peer.
+        // A hand-over may end a round without any work. That is no fault of this peer.
         let has_leave = record.changes.iter().any(|one| matches!(one, Change::Leave(..)));
-        let is_cut_short = has_leave && record.contributions.is_empty();
+        let is_cut_short = (has_leave || self.leaving.holds_training()) && record.contributions.is_empty();
         Timing {
             train: ended.zip(began).map_or(0, |(end, began)| end - began),
             exchange: sent.map_or(0, |sent| self.contributions.last_blob().saturating_sub(sent)),

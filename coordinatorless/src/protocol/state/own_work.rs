@@ -15,7 +15,8 @@ impl State {
         if trains && !self.ctx.observing && !self.ctx.is_waiting && !self.regrouping.is_recovering() {
             self.publish_commit();
             let is_free = !self.ctx.is_server && !self.audits.is_behind(&self.ctx);
-            if self.logged_commit().is_none() && is_free && self.awaited_voters(self.ctx.now).is_empty() {
+            let is_wanted = self.logged_commit().is_none() && !self.leaving.holds_training();
+            if is_wanted && is_free && self.awaited_voters(self.ctx.now).is_empty() {
                 self.training.train(&self.ctx, &mut self.out);
             }
         }
@@ -113,6 +114,9 @@ impl State {
         let leavers = self.pool.leavers();
         self.leaving
             .update(&self.ctx, &self.peers, &self.contributions, &leavers, &mut self.out);
+        if self.leaving.is_hurried() {
+            self.training.finish(&self.ctx, &mut self.out);
+        }
         if self.leaving.is_proposal_overdue(&self.ctx, &self.contributions) {
             let outputs = self.proposals.skip_first_proposer(&self.ctx);
             self.run_engine(outputs);

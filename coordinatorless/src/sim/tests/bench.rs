@@ -28,6 +28,8 @@ pub struct Peer {
     pub wal: Vec<Vec<u8>>,
     pub records: Vec<Arc<CertifiedRecord>>,
     pub notices: Vec<Notice>,
+    /// The training tasks that the peer has begun.
+    pub tasks: Vec<TrainingTask>,
     timers: BTreeMap<Timer, Micros>,
     blobs: BTreeSet<Hash>,
     life: u32,
@@ -56,6 +58,10 @@ pub struct Bench {
     pub lost: fn(usize, usize, &Signed) -> bool,
     /// The time that the download of an update takes.
     pub fetch_time: Micros,
+    /// The time that a peer needs to end its training early. Its update then has one batch.
+    pub finish_time: Micros,
+    /// The time that an audit takes.
+    pub audit_time: Micros,
     /// Whether peers start with `--go-on-alone`. Otherwise a minority that was away waits for the others (R20).
     pub go_on_alone: bool,
     training: Micros,
@@ -104,6 +110,7 @@ impl Bench {
             wal: Vec::new(),
             records: Vec::new(),
             notices: Vec::new(),
+            tasks: Vec::new(),
             timers: BTreeMap::new(),
             blobs: BTreeSet::new(),
             life: 0,
@@ -113,6 +120,8 @@ impl Bench {
         let mut bench = Self {
             config: Arc::new(config),
             fetch_time: 20_000,
+            finish_time: SECOND / 2,
+            audit_time: SECOND / 4,
             go_on_alone: false,
             training,
             now: 1,
@@ -340,6 +349,20 @@ impl Bench {
                     update: Some(update),
                 };
                 self.push(self.training, Item::Event(at, life, Box::new(trained)));
+                self.peers[at].tasks.push(task);
+            }
+            Effect::FinishTraining => {
+                let task = self.peers[at].tasks.last().unwrap();
+                let update = EncodedUpdate {
+                    tokens: self.config.data.batch_tokens(),
+                    ..trained(&self.config, id, task)
+                };
+                let trained = Event::Trained {
+                    branch: task.branch,
+                    round: task.round,
+                    update: Some(update),
+                };
+                self.push(self.finish_time, Item::Event(at, life, Box::new(trained)));
             }
             Effect::Fetch { commit, .. } => {
                 let near = self
@@ -425,7 +448,10 @@ impl Bench {
                     finding: Finding::Match,
                     distance_nanos: 0,
                 };
-                self.push(SECOND / 4, Item::Event(at, life, Box::new(Event::Audited(verdict))));
+                self.push(
+                    self.audit_time,
+                    Item::Event(at, life, Box::new(Event::Audited(verdict))),
+                );
             }
             Effect::Notice(notice) => {
                 let astray = self.astray.is_some_and(|(astray, _)| astray == at);

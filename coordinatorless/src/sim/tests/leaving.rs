@@ -26,7 +26,7 @@ pub(super) fn weighted(seed: u64, weights: &[u32]) -> (Scenario, RunConfig) {
 }
 
 /// Such a run with long rounds, some seconds after it began.
-fn bench(seed: u64, weights: &[u32]) -> Bench {
+pub(super) fn bench(seed: u64, weights: &[u32]) -> Bench {
     let (scenario, mut config) = weighted(seed, weights);
     (config.timing.train_secs, config.timing.collect_secs) = (ROUND_SECS as f64, 1.25 * ROUND_SECS as f64);
     let mut bench = Bench::of(scenario, config, ROUND_SECS * SECOND);
@@ -205,24 +205,6 @@ fn a_hand_over_waits_a_moment_for_finished_updates() {
             assert!(leave(&mut bench, &[leaver]) <= delay_secs + 9);
             let record = &bench.peers[1 - leaver].records[0].record;
             assert_eq!(record.contributions.len(), counted, "{leaver}, {delay_secs}");
-        }
-    }
-}
-
-#[test]
-fn a_hand_over_waits_a_moment_for_training_that_is_nearly_done() {
-    for leaver in 0..2 {
-        for (left_secs, counted) in [(2, 1), (20, 0)] {
-            let mut bench = bench(0, &[1; 2]);
-            bench.until(ROUND_SECS - 5 - left_secs, |_| false);
-            bench.event(leaver, Event::Leave);
-            // The round does not wait out the whole grace for the leaver's own update.
-            assert!(
-                bench.until(5, |bench| bench.round(1 - leaver) > Round(0)),
-                "{leaver}, {left_secs}"
-            );
-            let record = &bench.peers[1 - leaver].records[0].record;
-            assert_eq!(record.contributions.len(), counted, "{leaver}, {left_secs}");
         }
     }
 }

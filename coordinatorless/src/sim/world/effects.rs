@@ -129,6 +129,7 @@ impl World {
             Effect::StopTraining(round) => {
                 self.peers[at].training.take_if(|task| task.round <= round);
             }
+            Effect::FinishTraining => self.finish_training(at),
             Effect::Fetch {
                 member,
                 commit,

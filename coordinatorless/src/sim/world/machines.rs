@@ -76,6 +76,13 @@ impl World {
         end
     }
 
+    /// Gives back the unused `time` at the end of a job, unless another job is queued behind it.
+    pub(super) fn vacate(&mut self, at: usize, time: std::ops::Range<Micros>) {
+        if let Some(booking) = self.booking(at).filter(|booking| booking.jobs == time.end) {
+            booking.jobs = time.start;
+        }
+    }
+
     /// Keeps further replays off a peer's machine until `end`, if machines take turns.
     pub(super) fn reserve_for_training(&mut self, at: usize, end: Micros) {
         let take_turns = self.hardware.as_ref().is_some_and(|all| all.take_turns);

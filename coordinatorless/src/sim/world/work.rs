@@ -38,8 +38,24 @@ impl World {
                 }
             }
         };
-        let life = self.peers[at].life;
         self.peers[at].training = Some(task.clone());
+        self.peers[at].training_time = end.saturating_sub(done * self.batch_time(at))..end;
+        self.end_training_at(at, end, task, done);
+    }
+
+    /// Ends a peer's training with the step that it is taking. The planned end then finds no task.
+    pub(super) fn finish_training(&mut self, at: usize) {
+        let (time, batch) = (self.peers[at].training_time.clone(), self.batch_time(at).max(1));
+        let done = self.now.saturating_sub(time.start) / batch + 1;
+        let end = time.start + done * batch;
+        if let Some(task) = self.peers[at].training.clone().filter(|_| end < time.end) {
+            self.vacate(at, end..time.end);
+            self.end_training_at(at, end, task, done);
+        }
+    }
+
+    fn end_training_at(&mut self, at: usize, end: Micros, task: TrainingTask, done: u64) {
+        let life = self.peers[at].life;
         self.push(
             end + 1 + ENCODING,
             Item::TrainingDone {

@@ -371,7 +371,7 @@ impl Trainer {
                 self.receive(tasks);
                 let now = Instant::now();
                 let step = now - std::mem::replace(&mut last_step, now);
-                self.setup.stop.wants(job.id) && now < deadline && now + step + encoding < latest
+                self.setup.stop.wants_step(job.id) && now < deadline && now + step + encoding < latest
             },
             observe: &mut |step, loss| {
                 tracing::debug!(round = %task.round, step, loss, "trained");
