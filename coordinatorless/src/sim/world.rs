@@ -681,7 +681,7 @@ impl World {
             Item::MeasureLiveness => self.measure_liveness(),
             Item::Exit { peer, life } if self.peers[peer].life == life => {
                 let now = self.local(peer);
-                let stays = |state: &State| state.is_handing_over() || state.awaits_auditors(now, false);
+                let stays = |state: &State| state.is_handing_over() || state.awaits_audits(now, false);
                 match self.peers[peer].state.as_ref().is_some_and(stays) {
                     true => self.push(self.now + SECOND, Item::Exit { peer, life }),
                     false => self.crash(peer),

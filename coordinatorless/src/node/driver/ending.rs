@@ -48,7 +48,7 @@ impl Driver {
         // A peer that still downloads its first model would wait in vain.
         let is_behind = self.sync.model().is_some() && !self.sync.is_at(round);
         let is_due = self.shutdown.is_due(wall, finished, is_settled)
-            && !self.state.awaits_auditors(now, is_audited)
+            && !self.state.awaits_audits(now, is_audited)
             && !self.shutdown.awaits_model(wall, is_behind);
         if is_due && let Some(round) = self.state.lost_update() {
             self.notice(Notice::Warning(format!(

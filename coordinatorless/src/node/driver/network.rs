@@ -40,8 +40,9 @@ impl Driver {
     fn answer(&mut self, from: PeerId, request: Request, reply: oneshot::Sender<Response>) {
         let chain = self.state.chain();
         let response = match request {
-            // Only members audit, so all other peers get no answer.
-            Request::Trace(_) | Request::Speed { .. } if !chain.is_active(&from) => Response::Unknown,
+            // Only members audit, and one that signs off may still finish an audit. All other peers get no answer.
+            Request::Trace(_) if !chain.is_active(&from) && !chain.has_left(&from) => Response::Unknown,
+            Request::Speed { .. } if !chain.is_active(&from) => Response::Unknown,
             Request::Heartbeat(member) => match self.state.newest_heartbeat(self.now(), &member) {
                 Some(heartbeat) => Response::Heartbeat(heartbeat.to_frame()),
                 None => Response::Unknown,

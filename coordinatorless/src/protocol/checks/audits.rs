@@ -11,8 +11,10 @@ use crate::types::*;
 
 /// A peer that leaves stays for so long after a record with its work, so that auditors can fetch its accumulators.
 const ANSWER_TIME: Micros = 3 * SECOND;
-/// It stays for them at most so long in all, because Docker gives ten seconds.
+/// It stays for audits at most so long after the user's request, or after that record. A replay can take minutes, and nobody waits for that.
 const MAX_STAY: Micros = 6 * SECOND;
+/// It stays so long after it has sent a verdict, so that the voters get it.
+const VERDICT_DELIVERY: Micros = SECOND / 2;
 
 /// A member whose opening this peer fetches, with the proof that this peer may replay it.
 type Selected = (PeerId, Option<SortitionProof>);
@@ -35,6 +37,10 @@ pub(in crate::protocol) struct Audits {
     selected: BTreeMap<(Branch, Round), Vec<Selected>>,
     /// The time at which the user asked to leave.
     left_at: Option<Micros>,
+    /// The time of the last record that has counted this peer's work.
+    counted_at: Option<Micros>,
+    /// The last time at which this peer sent a verdict.
+    sent_at: Option<Micros>,
 }
 
 impl Audits {
@@ -73,15 +79,23 @@ impl Audits {
         self.left_at.get_or_insert(ctx.now);
     }
 
-    /// Whether this peer is leaving, but should stay a moment because auditors may be about to ask for its last round.
-    /// `expects_requests`: the round in progress may count its work, or an audit has begun.
-    pub fn awaits_auditors(&self, ctx: &Context, now: Micros, expects_requests: bool) -> bool {
+    /// Notes whether the newest record has counted this peer's work.
+    pub fn on_decided(&mut self, ctx: &Context) {
+        let me = ctx.chain.member(&ctx.me());
+        if me.is_some_and(|me| me.worked_in(ctx.chain.agreed.round)) {
+            self.counted_at = Some(ctx.now);
+        }
+    }
+
+    /// Whether this peer is leaving, but should stay a moment: one of its own audits may end, or auditors may be about to ask
+    /// for its last round. `expects_requests`: the round in progress may count its work, or an audit of it has begun.
+    pub fn awaits_audits(&self, ctx: &Context, now: Micros, expects_requests: bool) -> bool {
         let (agreed, me) = (&ctx.chain.agreed, ctx.me());
+        let is_within = |since: Option<Micros>, time: Micros| since.is_some_and(|since| now < since + time);
         let has_auditors = ctx.config.verification.audit_permille > 0 && agreed.weights.iter().any(|(id, _)| *id != me);
-        let was_counted = ctx.chain.member(&me).is_some_and(|me| me.worked_in(agreed.round));
-        self.left_at.is_some_and(|at| now < at + MAX_STAY)
-            && has_auditors
-            && (expects_requests || (was_counted && now < ctx.round_began + ANSWER_TIME))
+        let is_asked = has_auditors && (expects_requests || is_within(self.counted_at, ANSWER_TIME));
+        let is_auditing = self.is_busy() || is_within(self.sent_at, VERDICT_DELIVERY);
+        self.left_at.is_some() && is_within(self.left_at.max(self.counted_at), MAX_STAY) && (is_asked || is_auditing)
     }
 
     /// Returns the verdicts that may be sent now. Keeps the others, unless their round can no longer be
@@ -95,6 +109,9 @@ impl Audits {
             .partition(must_be_withheld);
         early.retain(|verdict| ctx.is_on_chain(&verdict.slot) && chain.auditable(verdict.slot.round).is_some());
         self.withheld = early;
+        if !due.is_empty() {
+            self.sent_at = Some(ctx.now);
+        }
         self.matches
             .retain(|verdict| chain.auditable(verdict.slot.round).is_some());
         due

@@ -147,6 +147,7 @@ impl State {
         if has_new_members {
             self.connect(&self.ctx.chain.clone());
         }
+        self.audits.on_decided(&self.ctx);
         self.start_round(true);
         self.order_audits();
     }

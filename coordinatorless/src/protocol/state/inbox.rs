@@ -79,6 +79,10 @@ impl State {
             }
             Message::Roster(roster) if from == signer => self.on_roster(signer, roster),
             Message::Request(..) | Message::Sum(_) | Message::Roster(_) | Message::Unknown => {}
+            // An audit may end after the record that has removed its auditor.
+            Message::Verdict if self.ctx.chain.has_left(&signer) => {
+                self.pool.on_verdict(&self.ctx, Signed::clone(signed), &mut self.out);
+            }
             _ if !self.hear_signer(from, signed, matches!(message, Message::Join(_))) => {}
             Message::Heartbeat => self.on_heartbeat(from, signed),
             Message::Commit => self.on_commit(signed),

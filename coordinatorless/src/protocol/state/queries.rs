@@ -136,13 +136,13 @@ impl State {
         self.leaving.lost_update(&self.ctx, &self.peers, &self.pool.leavers())
     }
 
-    /// Whether this peer is leaving, but should stay a moment for the auditors of its last round (R26).
+    /// Whether this peer is leaving, but should stay a moment for its own audits (R25), or for the auditors of its last round (R26).
     /// `is_audited`: an auditor is replaying a round, and will ask for its trace.
-    pub(crate) fn awaits_auditors(&self, now: Micros, is_audited: bool) -> bool {
+    pub(crate) fn awaits_audits(&self, now: Micros, is_audited: bool) -> bool {
         let own = self.contributions.commit_of(&self.ctx.me());
         let has_committed = own.is_some_and(|one| one.commit.tokens > 0);
         let expects_requests = has_committed || is_audited;
-        self.audits.awaits_auditors(&self.ctx, now, expects_requests)
+        self.audits.awaits_audits(&self.ctx, now, expects_requests)
     }
 
     /// Whether this peer is leaving without a hand-over, although the members that stay need its signature (R30).
