@@ -440,7 +440,7 @@ impl Reporter {
                 ));
             }
             Notice::PermanentSplit { branch, fork } => self.warn(format!(
-                "found branch {branch}, which separated after round {fork}; this peer has been on its own branch for too long to switch"
+                "found branch {branch}, which separated after round {fork}; this peer has been on its own branch for too long to switch. The run is split, and only one branch can be paid. Agree with the other members on one; a peer that leaves its own loses its points since that round. To move this peer, get a new ticket from a member of that branch, and run `murmur join TICKET --dir DIR`"
             )),
             Notice::CaughtUp { from, to } => {
                 let first = self.catch_up.map_or(from.0, |(first, _)| first.min(from.0));

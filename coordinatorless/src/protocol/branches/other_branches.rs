@@ -34,8 +34,8 @@ pub(in crate::protocol) enum Choice {
     /// This peer stays on its own branch. `sends_tip`: it tells the other peer about this branch, because the other
     /// peer may not know it.
     Stay { sends_tip: bool },
-    /// Both branches are final, so the run stays split. This cannot happen while liars have less than a third of the
-    /// voting weight.
+    /// Both branches are final, so the run stays split. While liars have less than a third of the voting weight, this
+    /// happens only to branches that a release has stored.
     Split,
     /// This peer changes to the other branch, which begins with the state `start`.
     Switch { start: Box<ChainState> },
@@ -111,6 +111,12 @@ impl OtherBranch {
     fn wins(&self) -> bool {
         self.is_final
     }
+}
+
+/// Whether the absent members of a release may have chosen the branch that leads from `fork` to `last` (R44).
+fn may_be_chosen(ctx: &Context, fork: &ChainState, standing: &Standing, last: &ChainState) -> bool {
+    let released = last.last_released_round().0.saturating_sub(fork.agreed.round.0);
+    fork.has_absent_deciders() && (standing.weight > CERTIFIED || released >= ctx.config.membership.finality_rounds)
 }
 
 impl OtherBranches {
@@ -212,9 +218,13 @@ impl OtherBranches {
         }
         own.is_final |= ctx.chain.has_ended_for_good(&ctx.config);
         // A release let absent members choose among its branches. This peer gives up none that they may have chosen (R44).
-        let released = ctx.chain.last_released_round().0.saturating_sub(fork.agreed.round.0);
-        own.is_final |=
-            fork.has_absent_deciders() && (own.weight > CERTIFIED || released >= ctx.config.membership.finality_rounds);
+        if may_be_chosen(ctx, fork, &own, &ctx.chain) {
+            // Only the users can tell which of two such branches has lost.
+            if may_be_chosen(ctx, fork, &other, &last_state()?) {
+                return Ok(Choice::Split);
+            }
+            own.is_final = true;
+        }
         let stays = own >= other && !other.is_final;
         if stays && !own.is_final {
             self.remember(ctx, *from, fork, theirs);

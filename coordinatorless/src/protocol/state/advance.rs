@@ -345,6 +345,7 @@ impl State {
             Ok(Choice::Split) => {
                 let branch = theirs.first().map_or(0, |one| one.record.slot.branch);
                 let fork = fork.agreed.round;
+                self.sync.on_avoided(&self.ctx, from);
                 return self.out.notice(Notice::PermanentSplit { branch, fork });
             }
             Err(reason) => return self.out.reject(from, "record", reason),
