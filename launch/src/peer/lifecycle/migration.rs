@@ -2,6 +2,8 @@
 
 use anyhow::Result;
 use coordinatorless::chain::ChainState;
+use coordinatorless::config::RunConfig;
+use coordinatorless::types::PeerId;
 use observer::output::usage;
 use observer::stored_state::newest_state;
 
@@ -26,5 +28,20 @@ pub fn begin(peer: &OpenPeer, invocation: &Invocation) -> Result<()> {
             "this run comes from an earlier release, in which absent members kept their say. It can continue only among friends, where the last member online can take the run and its sponsors' money. If you trust all members and former members, let them all update, and run `murmur join --dir DIR --among-friends` once. Otherwise, create a successor with `murmur new RUN --continue DIR --private --set validators=self`",
         ));
     }
+    if let Some(warning) = wait_for_signers(&chain, config, peer.keys.id()) {
+        tracing::warn!("{warning}");
+    }
     Ok(peer.store.mark_as_migrated()?)
+}
+
+/// Warns that a run whose training is over will soon end without its absent signers.
+fn wait_for_signers(chain: &ChainState, config: &RunConfig, me: PeerId) -> Option<String> {
+    let is_ending = chain.is_trained(config) && !chain.has_ended(config);
+    let needs_others = chain.agreed.statements.voters.iter().any(|one| one.member != me);
+    (is_ending && needs_others && !chain.has_validators()).then(|| {
+        format!(
+            "this run has finished its training, and its last statement needs the signers. It may wait only {} rounds for absent ones, which is an hour at most. If those have half of the signing power or more, it then ends without them, and its contracts cannot pay the last points. Unless the other members are starting their updated peers now, press Ctrl-C, and start all peers together",
+            chain.waiting_rounds(config)
+        )
+    })
 }
