@@ -25,8 +25,10 @@ mod slices;
 mod speeds;
 mod spreading;
 mod steering;
+mod stored;
 mod strangers;
 mod turns;
+mod unpaid;
 mod validators;
 
 const SCENARIOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios");

@@ -208,6 +208,22 @@ fn a_newcomer_begins_no_branch_with_another_one_that_goes_on_alone() {
 }
 
 #[test]
+fn newcomers_wait_beside_a_returned_voter_that_is_still_behind() {
+    let mut bench = with_newcomers(2, false);
+    bench.crash(1);
+    let behind = bench.round(1);
+    assert!(bench.until(60, |bench| bench.round(4) > behind && bench.round(5) > behind));
+    (0..4).for_each(|peer| bench.crash(peer));
+    assert_wait(&mut bench, &[4, 5]);
+    bench.lost = |_, to, _| to == 1;
+    bench.start(1, true);
+    assert_wait(&mut bench, &[4, 5]);
+    assert!(bench.statements.is_empty());
+    bench.lost = |_, _, _| false;
+    assert_reunited(&mut bench);
+}
+
+#[test]
 fn a_laptop_that_was_evicted_in_its_sleep_waits() {
     let mut bench = bench(&[1; 4]);
     // The sleeper's time stands still, so it is put aside.
