@@ -289,9 +289,8 @@ impl ChainState {
         if let Authority::Friends(friends) = &mut next.authority {
             friends.regroup(fork.view(config), survivors);
         }
-        // Open audits, disputes and speed tests end with the old branch, since their signed messages are valid only
-        // there.
-        next.audits.cancel();
+        // Disputes, audits of sums and speed tests end with the old branch, since their signed messages are valid only there.
+        next.audits.regroup();
         next.sums = Sums::default();
         next.speed_tests.cancel();
         next.update_voters(config);

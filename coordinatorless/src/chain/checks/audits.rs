@@ -218,9 +218,12 @@ impl Audits {
         });
     }
 
-    /// Ends all audits and disputes without a result.
-    pub(in crate::chain) fn cancel(&mut self) {
-        self.rounds.clear();
+    /// Ends the disputes of the old branch without a result (R20). Its rounds still take the matches that auditors have found, but no
+    /// new dispute.
+    pub(in crate::chain) fn regroup(&mut self) {
+        for open in &mut self.rounds {
+            open.settled = open.work.iter().map(|claim| claim.member).collect();
+        }
         self.disputes.clear();
     }
 }

@@ -12,8 +12,10 @@ use crate::types::*;
 
 /// A peer that leaves stays for so long after a record with its work, so that auditors can fetch its accumulators.
 const ANSWER_TIME: Micros = 3 * SECOND;
-/// It stays for them at most so long in all, because Docker gives ten seconds.
+/// It stays for audits at most so long after the user's request, or after that record. A replay can take minutes, and nobody waits for that.
 const MAX_STAY: Micros = 6 * SECOND;
+/// It stays so long after it has sent a verdict, so that the voters get it.
+const VERDICT_DELIVERY: Micros = SECOND / 2;
 /// A member that does not answer holds a validator's training up for this long. The validator asks for ten seconds at least, and
 /// short rounds must not leave its report behind.
 const PATIENCE: Micros = 11 * SECOND;
@@ -49,6 +51,10 @@ pub(in crate::protocol) struct Audits {
     selected: BTreeMap<(Branch, Round), Vec<Selected>>,
     /// The time at which the user asked to leave.
     left_at: Option<Micros>,
+    /// The time of the last record that has counted this peer's work.
+    counted_at: Option<Micros>,
+    /// The last time at which this peer sent a verdict.
+    sent_at: Option<Micros>,
     /// The last round whose record this peer got late, because it was away or behind.
     missed_until: Round,
 }
@@ -123,16 +129,23 @@ impl Audits {
         self.left_at.get_or_insert(ctx.now);
     }
 
-    /// Whether this peer is leaving, but should stay a moment because auditors may be about to ask for its last round.
-    /// `expects_requests`: the round in progress may count its work, or an audit has begun.
-    pub fn awaits_auditors(&self, ctx: &Context, now: Micros, expects_requests: bool) -> bool {
-        let (agreed, me) = (&ctx.chain.agreed, ctx.me());
-        let has_auditors =
-            ctx.config.verification.audit_permille > 0 && ctx.chain.votes.weights().iter().any(|(id, _)| *id != me);
-        let was_counted = ctx.chain.member(&me).is_some_and(|me| me.worked_in(agreed.round));
-        self.left_at.is_some_and(|at| now < at + MAX_STAY)
-            && has_auditors
-            && (expects_requests || (was_counted && now < ctx.round_began + ANSWER_TIME))
+    /// Notes whether the newest record has counted this peer's work.
+    pub fn on_decided(&mut self, ctx: &Context) {
+        let me = ctx.chain.member(&ctx.me());
+        if me.is_some_and(|me| me.worked_in(ctx.chain.agreed.round)) {
+            self.counted_at = Some(ctx.now);
+        }
+    }
+
+    /// Whether this peer is leaving, but should stay a moment: one of its own audits may end, or auditors may be about to ask
+    /// for its last round. `expects_requests`: the round in progress may count its work, or an audit of it has begun.
+    pub fn awaits_audits(&self, ctx: &Context, now: Micros, expects_requests: bool) -> bool {
+        let (voters, me) = (ctx.chain.votes.weights(), ctx.me());
+        let is_within = |since: Option<Micros>, time: Micros| since.is_some_and(|since| now < since + time);
+        let has_auditors = ctx.config.verification.audit_permille > 0 && voters.iter().any(|(id, _)| *id != me);
+        let is_asked = has_auditors && (expects_requests || is_within(self.counted_at, ANSWER_TIME));
+        let is_auditing = self.is_busy() || is_within(self.sent_at, VERDICT_DELIVERY);
+        self.left_at.is_some() && is_within(self.left_at.max(self.counted_at), MAX_STAY) && (is_asked || is_auditing)
     }
 
     /// Returns the verdicts that may be sent now. Keeps the others, unless their round can no longer be
@@ -143,10 +156,11 @@ impl Audits {
         let (mut early, due): (Vec<_>, Vec<_>) = std::mem::take(&mut self.withheld)
             .into_iter()
             .partition(must_be_withheld);
-        early.retain(|verdict| {
-            verdict.slot.branch == chain.agreed.branch && chain.audits.auditable(verdict.slot.round).is_some()
-        });
+        early.retain(|verdict| ctx.is_on_chain(&verdict.slot) && chain.audits.auditable(verdict.slot.round).is_some());
         self.withheld = early;
+        if !due.is_empty() {
+            self.sent_at = Some(ctx.now);
+        }
         self.matches
             .retain(|verdict| chain.audits.auditable(verdict.slot.round).is_some());
         due
@@ -191,7 +205,9 @@ impl Audits {
             // The time to ask for the traces of such a round would end before the replay, so a match would not count.
             let is_stale = round < chain.agreed.round
                 && chain.agreed.round.next() >= audits::trace_request_deadline(&ctx.config.verification, round);
-            if was_member && !is_stale && auditable.can_select(&me) {
+            // A round from before a regroup takes only the matches that auditors have already found.
+            let is_here = decided.record.slot.branch == branch;
+            if was_member && is_here && !is_stale && auditable.can_select(&me) {
                 for member in decided.record.contributions.iter().map(|one| one.member) {
                     let is_selected = |lot| {
                         chain

@@ -46,7 +46,8 @@ pub(in crate::protocol) fn unopened_round(
     }
     let (round, _) = *ctx.chain.member(&me)?.work.last()?;
     let tip = ctx.chain.agreed.round;
-    let has_auditors = validators.ids().any(|id| id != me) && tip <= trace_request_deadline(&ctx.config.verification, round);
+    let has_auditors =
+        validators.ids().any(|id| id != me) && tip <= trace_request_deadline(&ctx.config.verification, round);
     let is_fresh = round == tip && now < ctx.round_began + ASKING_TIME;
     (has_auditors && (is_fresh || is_fetched)).then_some(UnopenedRound {
         round,

@@ -55,6 +55,11 @@ fn is_settled(ctx: &Context, culprit: &PeerId, evidence: &Evidence) -> bool {
     member.is_none_or(|member| evidence.first.0.slot.round <= member.weightless_until)
 }
 
+/// Whether a record could contain this verdict. A match on a discarded branch fails only by its proofs, which are checked once.
+fn is_awaited(ctx: &Context, signed: &SignedVerdict) -> bool {
+    ctx.is_on_chain(&signed.verdict.slot) && ctx.chain.audits.awaits(ctx.view(), signed)
+}
+
 fn is_early(ctx: &Context, signed: &SignedVerdict) -> bool {
     Audits::must_be_withheld(ctx.view(), &signed.verdict)
 }
@@ -75,8 +80,7 @@ impl Pool {
         let (chain, scheme) = (&ctx.chain, ctx.scheme);
         self.requests
             .retain(|_, change| chain.rules(&ctx.config, scheme).check_change(change).is_ok());
-        self.verdicts
-            .retain(|_, verdict| chain.audits.awaits(chain.view(&ctx.config), verdict));
+        self.verdicts.retain(|_, verdict| is_awaited(ctx, verdict));
         self.evidence
             .retain(|_, evidence| chain.rules(&ctx.config, scheme).check_evidence(evidence).is_ok());
     }
@@ -210,7 +214,7 @@ impl Pool {
             !ctx.chain.has_validators()
                 && self.verdicts.len() >= MAX_WAITING.max(4 * ctx.chain.audits.max_verdicts(ctx.view()))
         };
-        if self.verdicts.contains_key(&key) || is_full() || !ctx.chain.audits.awaits(ctx.view(), &signed) {
+        if self.verdicts.contains_key(&key) || is_full() || !is_awaited(ctx, &signed) {
             return;
         }
         match ctx.rules().check_audit(&signed) {

@@ -52,7 +52,7 @@ impl State {
         let early_commits = self.contributions.start_round(&self.ctx, &self.peers);
         self.pool.start_round(&self.ctx);
         self.amendments.start_round(&self.ctx);
-        self.leaving.start_round(&self.ctx);
+        self.leaving.start_round(&self.ctx, &self.peers);
         let wants_place = || self.pool.own_request(&self.ctx).is_some();
         self.entry_test.start_round(&self.ctx, wants_place, &mut self.out);
         self.test_requests.start_round(&self.ctx);
@@ -84,8 +84,7 @@ impl State {
             self.ctx.deadline.on_exchange(self.ctx.now, bytes);
         }
         // A validator that was away gives the members time to reach it, and to deliver the work that they have finished meanwhile.
-        let is_back =
-            || self.ctx.chain.is_validator(&self.ctx.me()) && self.absence.listens(&self.ctx, &self.peers);
+        let is_back = || self.ctx.chain.is_validator(&self.ctx.me()) && self.absence.listens(&self.ctx, &self.peers);
         if self.ctx.model.is_none() || is_back() {
             self.ctx.deadline.on_applying(self.ctx.now);
         }
@@ -121,9 +120,7 @@ impl State {
         });
         // The log is emptied only after the record is stored. So after a crash, this peer finds either the record or
         // its votes on it. The note of a lost log stays for as long as it matters.
-        let is_log_lost = self
-            .lost_log
-            .on_decided(round, next.is_validator(&self.ctx.me()));
+        let is_log_lost = self.lost_log.on_decided(round, next.is_validator(&self.ctx.me()));
         if !is_log_lost {
             self.out.push(Effect::ClearWal);
         }
@@ -158,6 +155,7 @@ impl State {
         if has_new_members {
             self.connect(&self.ctx.chain.clone());
         }
+        self.audits.on_decided(&self.ctx);
         self.start_round(!is_log_lost);
         self.order_audits();
     }
@@ -188,9 +186,9 @@ impl State {
         let sent = ended.map(|end| end.max(self.ctx.round_began));
         let (span, busy) = self.training.take_spent(now);
         let is_counted = record.contributions.iter().any(|one| one.member == self.ctx.me());
-        // A hand-over ends the round before anybody has finished. That is no fault of this peer.
+        // A hand-over may end a round without any work. That is no fault of this peer.
         let has_leave = record.changes.iter().any(|one| matches!(one, Change::Leave(..)));
-        let is_cut_short = has_leave && record.contributions.is_empty();
+        let is_cut_short = (has_leave || self.leaving.holds_training()) && record.contributions.is_empty();
         Timing {
             train: ended.zip(began).map_or(0, |(end, began)| end - began),
             exchange: sent.map_or(0, |sent| self.contributions.last_blob().saturating_sub(sent)),
@@ -356,6 +354,7 @@ impl State {
             Ok(Choice::Split) => {
                 let branch = theirs.first().map_or(0, |one| one.record.slot.branch);
                 let fork = fork.agreed.round;
+                self.sync.on_avoided(&self.ctx, from);
                 return self.out.notice(Notice::PermanentSplit { branch, fork });
             }
             Err(reason) => return self.out.reject(from, "record", reason),

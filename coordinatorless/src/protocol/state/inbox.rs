@@ -90,15 +90,19 @@ impl State {
             }
             Body::Roster(one) if from == signer => self.on_roster(signer, one.roster.clone()),
             Body::Request(_) | Body::Sum(_) | Body::Roster(_) => {}
+            // An audit may end after the record that has removed its auditor.
+            Body::Verdict(_) if self.ctx.chain.members.has_left(&signer) => {
+                self.pool.on_verdict(&self.ctx, Signed::clone(signed), &mut self.out);
+            }
             body if !self.hear_signer(from, signed, matches!(body, Body::Join(_))) => {}
             Body::Heartbeat(_) => self.on_heartbeat(from, signed),
             Body::Commit(_) => self.on_commit(signed),
             Body::Proposal(_) | Body::Vote(_) => self.on_ballot(signed),
             Body::Join(_) => self.pool.on_request(&self.ctx, Signed::clone(signed), &mut self.out),
-Body::Leave(_) => {
-self.peers.on_leave(&self.ctx, signed);
-self.pool.on_request(&self.ctx, Signed::clone(signed), &mut self.out);
-}
+            Body::Leave(_) => {
+                self.peers.on_leave(&self.ctx, signed);
+                self.pool.on_request(&self.ctx, Signed::clone(signed), &mut self.out);
+            }
             Body::Verdict(_) => self.pool.on_verdict(&self.ctx, Signed::clone(signed), &mut self.out),
             Body::Evidence(_) => self.pool.on_evidence(&self.ctx, Signed::clone(signed), &mut self.out),
             Body::Speed(_) => self.on_speed_claim(Signed::clone(signed)),

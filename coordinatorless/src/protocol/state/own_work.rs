@@ -19,7 +19,8 @@ impl State {
             // A run with validators never forks, so a member that has followed it loses no work while they are away.
             let is_current = self.ctx.chain.has_validators() && !self.absence.is_returning();
             let will_count = || is_current || self.awaited_voters(self.ctx.now).is_empty();
-            if self.logged_commit().is_none() && is_free && will_count() {
+            let is_wanted = self.logged_commit().is_none() && !self.leaving.holds_training();
+            if is_wanted && is_free && will_count() {
                 self.training.train(&self.ctx, &mut self.out);
             }
         }
@@ -120,6 +121,9 @@ impl State {
         let leavers = self.pool.leavers();
         self.leaving
             .update(&self.ctx, &self.peers, &self.contributions, &leavers, &mut self.out);
+        if self.leaving.is_hurried() {
+            self.training.finish(&self.ctx, &mut self.out);
+        }
         if self.leaving.is_proposal_overdue(&self.ctx, &self.contributions) {
             let outputs = self.proposals.skip_first_proposer(&self.ctx);
             self.run_engine(outputs);

@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 
+use coordinatorless::chain::Validators;
 use coordinatorless::chain::ledger::Ledger;
 use coordinatorless::chain::members;
-use coordinatorless::chain::Validators;
 use coordinatorless::net::Net;
 use coordinatorless::node::{Arrival, Lobby, NodeStatus};
 use coordinatorless::ticket::{PeerAddr, Ticket};

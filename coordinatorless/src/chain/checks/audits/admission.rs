@@ -122,7 +122,9 @@ impl Audits {
         if run.members.is_banned(&verdict.member) {
             return Err("about a member that is already banned");
         }
-        if (verdict.slot.run, verdict.slot.branch) != (run.agreed.run, run.agreed.branch) {
+        // The proofs of a match bind it to the round's seed and trace, so it outlasts a regroup (R20).
+        let is_proven = verdict.draw == 0 && verdict.finding == Finding::Match;
+        if verdict.slot.run != run.agreed.run || (verdict.slot.branch != run.agreed.branch && !is_proven) {
             return Err(UNEXPECTED);
         }
         if verdict.finding == Finding::TraceWithheld && run.has_validators {

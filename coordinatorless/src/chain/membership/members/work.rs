@@ -28,6 +28,8 @@ impl Members {
         let fastest = working.map(|member| member.speed).max().unwrap_or(MEAN_SPEED);
         let is_unfinished = |one: &Contribution| one.commit.tokens / batch < assignment.quota(&one.member);
         let has_spare_time = !record.contributions.iter().any(is_unfinished);
+        // A hand-over may have ended the training early (R30). A few steps then cost no more speed than a missed round.
+        let has_leaver = record.changes.iter().any(|one| matches!(one, Change::Leave(..)));
         for (id, _) in &assignment.members {
             let Some(member) = self.get_mut(id) else { continue };
             let counted = record.commit_of(id);
@@ -40,7 +42,9 @@ impl Members {
             if has_spare_time && tokens > 0 {
                 member.speed = assignment::speed_with_spare_time(member.speed, fastest);
             }
-            member.speed = assignment::speed_after(member.speed, quota, tokens / batch);
+            let speed_after = |done| assignment::speed_after(member.speed, quota, done);
+            let least = if has_leaver { speed_after(0) } else { 0 };
+            member.speed = speed_after(tokens / batch).max(least);
             member.missed_rounds = match tokens {
                 0 => member.missed_rounds.saturating_add(1),
                 _ => 0,
