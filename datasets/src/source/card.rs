@@ -1,5 +1,6 @@
 //! Reads the card of a data set: the YAML at the top of its `README.md`, whose `configs` name the files of each split.
 
+use encoding_rs::UTF_8;
 use yaml_rust2::parser::{Event, Parser};
 use yaml_rust2::{Yaml, YamlLoader};
 
@@ -23,7 +24,7 @@ pub(super) struct Split {
 }
 
 /// Returns the configurations that a README names, or `None` if it has no card.
-pub(super) fn configurations(readme: &str) -> Result<Option<Vec<Configuration>>, String> {
+pub(super) fn configurations(readme: &[u8]) -> Result<Option<Vec<Configuration>>, String> {
     let Some(yaml) = entry(readme, "configs") else {
         return Ok(None);
     };
@@ -36,14 +37,15 @@ pub(super) fn configurations(readme: &str) -> Result<Option<Vec<Configuration>>,
 
 /// Returns the value of a key in the card of a data set or a model, or the first of several.
 pub fn card_value(readme: &str, key: &str) -> Option<String> {
-    let card = parse(&entry(readme, key)?).ok()?;
+    let card = parse(&entry(readme.as_bytes(), key)?).ok()?;
     text(one_or_more(&card.first()?[key]).first()?)
 }
 
 /// Returns the lines of one key, or `None` if the README has no card. Only they are parsed, so a fault in
 /// another key does no harm.
-fn entry(readme: &str, key: &str) -> Option<String> {
-    let mut lines = readme.trim_start_matches('\u{feff}').trim_start().lines();
+fn entry(readme: &[u8], key: &str) -> Option<String> {
+    let (readme, ..) = UTF_8.decode(readme);
+    let mut lines = readme.trim_start().lines();
     if lines.next().map(str::trim_end) != Some("---") {
         return None;
     }

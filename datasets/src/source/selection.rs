@@ -120,7 +120,7 @@ pub(super) fn choose(
     chosen.leave_out("hidden", is_hidden);
     let states: Vec<&str> = names.iter().copied().filter(|name| is_state(name, names)).collect();
     let card = match names.contains(&"README.md") {
-        true => card::configurations(&String::from_utf8_lossy(&read("README.md")?))?,
+        true => card::configurations(&read("README.md")?)?,
         false => None,
     };
     let is_sign = |name: &str| PUBLISHED.contains(&name) || name.contains("-00000-of-0");

@@ -7,6 +7,7 @@ use std::io::{self, BufRead, Cursor};
 use std::path::{Path, PathBuf};
 use std::{iter, mem};
 
+use encoding_rs::UTF_8;
 use memchr::memchr3;
 
 use super::file::{Reader, SourceError, extension};
@@ -172,12 +173,8 @@ fn is_picked(names: &[String], pick: Pick<'_>) -> bool {
 }
 
 fn names(row: &[Vec<u8>]) -> Vec<String> {
-    let name = |cell: &Vec<u8>| {
-        String::from_utf8_lossy(cell)
-            .trim_start_matches('\u{feff}')
-            .trim()
-            .to_owned()
-    };
+    // In files that were joined, a repeated header has a byte-order mark.
+    let name = |cell: &Vec<u8>| UTF_8.decode_with_bom_removal(cell).0.trim().to_owned();
     row.iter().map(name).collect()
 }
 

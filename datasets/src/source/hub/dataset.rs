@@ -134,7 +134,7 @@ fn of_configuration(
         Err(refusal) if refusal.has_status(reqwest::StatusCode::NOT_FOUND) => return Ok(None),
         readme => readme?.bytes,
     };
-    let card = card::configurations(&String::from_utf8_lossy(&readme)).map_err(Refusal::Invalid)?;
+    let card = card::configurations(&readme).map_err(Refusal::Invalid)?;
     let Some(configuration) = card.into_iter().flatten().find(|one| one.name == name) else {
         return Ok(None);
     };
