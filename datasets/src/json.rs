@@ -1,11 +1,19 @@
-//! JSON whose objects keep the order of their keys. Chat templates write tools and arguments in this order, and
-//! `serde_json::Value` sorts them. It also keeps whole numbers of any size, as Python does.
+//! JSON values as Python holds them: objects keep the order of their keys, and whole numbers keep all their digits. Chat
+//! templates write tools and arguments so. `serde_json` parses the text.
+//!
+//! `serde_json::Value` does the same only with features that would change all other JSON, also in hashed files.
 
-use std::fmt;
+use std::cell::Cell;
+use std::ops::Range;
+use std::{fmt, iter};
 
-use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
+use memchr::{memchr2, memchr2_iter};
+use serde::de::{Deserialize, DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde::ser::{Serialize, Serializer};
 use serde_json::Number;
+
+/// The most values in one text, which then take at most 512 MiB. A value may have only two bytes in the text.
+const MAX_VALUES: usize = (512 << 20) / size_of::<(String, Json)>();
 
 /// A JSON value. A record is an [`Object`](Self::Object) with one field for each column.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,20 +32,26 @@ pub(crate) enum Json {
 impl Json {
     /// Reads JSON text.
     pub fn parse(text: &[u8]) -> Result<Self, serde_json::Error> {
-        let mut value: Self = serde_json::from_slice(text)?;
-        // The library has rounded large whole numbers. The numbers of the value are in the order of those in the text.
+        serde_json::from_slice(text).map(|value: Self| value.with_all_digits(text))
+    }
+
+    /// Restores the large whole numbers that `serde_json` has rounded while it read this value from `text`.
+    pub fn with_all_digits(mut self, text: &[u8]) -> Self {
         let mut is_rounded = false;
-        value.each_number(&mut |number| is_rounded |= number.is_large_float());
+        self.each_number(&mut |number| is_rounded |= number.is_large_float());
         if is_rounded {
-            let mut spellings = numbers_in(text);
-            value.each_number(&mut |number| {
+            // The numbers of the value are in the order of those in the text.
+            let mut spellings = words(text)
+                .filter_map(|word| str::from_utf8(&text[word]).ok())
+                .filter(|word| !word.starts_with(char::is_alphabetic));
+            self.each_number(&mut |number| {
                 let digits = spellings.next().filter(|digits| !digits.contains(['.', 'e', 'E']));
                 if let Some(digits) = digits.filter(|_| number.is_large_float()) {
                     *number = Self::LargeInteger(digits.to_owned());
                 }
             });
         }
-        Ok(value)
+        self
     }
 
     fn each_number(&mut self, visit: &mut impl FnMut(&mut Self)) {
@@ -120,25 +134,38 @@ impl Json {
     }
 }
 
-/// Returns the numbers in valid JSON text as they are spelled.
-fn numbers_in(mut rest: &[u8]) -> impl Iterator<Item = &str> {
-    std::iter::from_fn(move || {
-        let mut is_string = false;
-        loop {
-            let length = match *rest.first()? {
-                b'-' | b'0'..=b'9' if !is_string => break,
-                b'\\' => 2,
-                byte => {
-                    is_string ^= byte == b'"';
-                    1
-                }
-            };
-            rest = rest.get(length..)?;
+/// Replaces `NaN` and `Infinity` by null. Python's `json.dumps` writes them, and `serde_json` cannot read them.
+pub(crate) fn without_nan(text: &[u8]) -> Vec<u8> {
+    let (mut out, mut start) = (Vec::with_capacity(text.len()), 0);
+    // An unclosed string must not change how the next lines are read.
+    for end in memchr2_iter(b'\r', b'\n', text).chain([text.len()]) {
+        let (line, mut copied) = (&text[start..end], 0);
+        for word in words(line).filter(|word| matches!(&line[word.clone()], b"NaN" | b"Infinity" | b"-Infinity")) {
+            out.extend_from_slice(&line[copied..word.start]);
+            out.extend_from_slice(b"null");
+            copied = word.end;
         }
-        let length = rest.iter().take_while(|byte| b"+-.eE0123456789".contains(byte)).count();
-        let number;
-        (number, rest) = rest.split_at(length);
-        str::from_utf8(number).ok()
+        out.extend_from_slice(&line[copied..]);
+        start = end;
+    }
+    out
+}
+
+/// Returns the places of the numbers and other words outside strings.
+fn words(text: &[u8]) -> impl Iterator<Item = Range<usize>> {
+    let is_letter = |byte: &u8| byte.is_ascii_alphanumeric() || b"+-.".contains(byte);
+    let (mut at, mut is_string) = (0, false);
+    iter::from_fn(move || {
+        while is_string || !is_letter(text.get(at)?) {
+            if is_string {
+                at += memchr2(b'"', b'\\', text.get(at..)?)?;
+            }
+            is_string ^= text[at] == b'"';
+            at += if text[at] == b'\\' { 2 } else { 1 };
+        }
+        let start = at;
+        at += text[at..].iter().take_while(|byte| is_letter(byte)).count();
+        Some(start..at)
     })
 }
 
@@ -174,13 +201,27 @@ impl Serialize for Json {
 
 impl<'de> Deserialize<'de> for Json {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(AnyValue)
+        AnyValue(&Cell::new(0)).deserialize(deserializer)
     }
 }
 
-struct AnyValue;
+/// Builds a value, and counts it among those of its text.
+#[derive(Clone, Copy)]
+struct AnyValue<'a>(&'a Cell<usize>);
 
-impl<'de> Visitor<'de> for AnyValue {
+impl<'de> DeserializeSeed<'de> for AnyValue<'_> {
+    type Value = Json;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Json, D::Error> {
+        self.0.update(|count| count + 1);
+        if self.0.get() > MAX_VALUES {
+            return Err(D::Error::custom(format!("more than {MAX_VALUES} values")));
+        }
+        deserializer.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for AnyValue<'_> {
     type Value = Json;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -213,7 +254,7 @@ impl<'de> Visitor<'de> for AnyValue {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Json, A::Error> {
         let mut items = Vec::new();
-        while let Some(item) = list.next_element()? {
+        while let Some(item) = list.next_element_seed(self)? {
             items.push(item);
         }
         Ok(Json::List(items))
@@ -221,8 +262,8 @@ impl<'de> Visitor<'de> for AnyValue {
 
     fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<Json, A::Error> {
         let mut fields = Vec::new();
-        while let Some(field) = object.next_entry()? {
-            fields.push(field);
+        while let Some(name) = object.next_key()? {
+            fields.push((name, object.next_value_seed(self)?));
         }
         Ok(Json::Object(fields))
     }

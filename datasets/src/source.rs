@@ -31,6 +31,7 @@ pub(crate) mod pages;
 mod records;
 mod row;
 mod s3;
+mod second_rules;
 mod selection;
 mod shards;
 mod signatures;

@@ -331,7 +331,13 @@ impl Index {
         const BATCH: usize = 4 << 20;
         let name = Path::new(&self.files[file].name);
         let fault = |fault: String| source::record(name, "a document".to_owned(), fault);
-        let mut inputs = Slices::new(self.stream.formats[file].items(name, bytes, &self.reading), vocabulary).fuse();
+        let rules = if self.has_earlier_rules() {
+            Rules::Second
+        } else {
+            Rules::CURRENT
+        };
+        let items = self.stream.formats[file].items(rules, name, bytes, &self.reading);
+        let mut inputs = Slices::new(items, vocabulary).fuse();
         let (preprocessor, mut text) = (Preprocessor::new(vocabulary, 1), SpanText::default());
         loop {
             let (mut batch, full) = (Vec::new(), text.bytes + BATCH);

@@ -164,7 +164,7 @@ fn of_stream(name: &Path, reader: Reader, how: &Reading, is_member: bool) -> Res
     let may_guess = how.separator == Reading::default().separator;
     let is_named_table = own == "csv" || own == "tsv";
     if is_named_json(name) || ((may_guess || is_named_table) && is_json(name, &start, how)) {
-        let mut items = of_rows(name, objects(name, reader, how), how).peekable();
+        let mut items = of_rows(name, objects::rows(name, reader, is_record(how)), how).peekable();
         if let Some(Err(SourceError::Record { fault, .. })) = items.peek_mut()
             && !is_named_json(name)
             && !is_named_table
@@ -181,11 +181,10 @@ fn of_stream(name: &Path, reader: Reader, how: &Reading, is_member: bool) -> Res
     Ok(text::items(name, reader, &how.separator))
 }
 
-pub(super) fn objects(name: &Path, reader: Reader, how: &Reading) -> Rows {
+/// Returns the test whether an object with these fields has a document.
+pub(super) fn is_record(how: &Reading) -> impl Fn(&[&str]) -> bool + use<> {
     let column = how.column.clone();
-    objects::rows(name, reader, move |names| {
-        records::pick(names, column.as_deref()).is_ok()
-    })
+    move |names| records::pick(names, column.as_deref()).is_ok()
 }
 
 fn is_named_json(name: &Path) -> bool {
@@ -202,7 +201,7 @@ fn is_json(name: &Path, start: &[u8], how: &Reading) -> bool {
     if (signs.next(), signs.next()) != (Some(&b'{'), Some(&b'"')) {
         return false;
     }
-    let mut rows = objects(name, Box::new(Cursor::new(start.to_vec())), how);
+    let mut rows = objects::rows(name, Box::new(Cursor::new(start.to_vec())), is_record(how));
     let is_cut = start.len() == stream::BUFFER;
     match (rows.next(), rows.next()) {
         (Some(Ok(_)), Some(Ok(second))) => matches!(second.value, Json::Object(_) | Json::List(_)),

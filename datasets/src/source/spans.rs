@@ -8,18 +8,21 @@ use std::io::{self, BufRead, BufReader, Cursor, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::path::Path;
 
+use encoding_rs::UTF_8;
 use flate2::bufread::MultiGzDecoder;
 use serde::{Deserialize, Serialize};
 
 use super::chunks::{self, Column};
-use super::documents::{failed, objects, of_rows};
+use super::documents::{failed, is_record, of_rows};
 use super::file::{Reading, SourceError, extension, is_compressed, kind};
 use super::hub::{Listed, Origin, Undelivered};
 use super::item::Items;
 use super::pages::{PageHeader, skip};
 use super::row::{guarded, in_header};
 use super::signatures::{GZIP, is_zstd};
-use super::stream::{BUFFER, BYTE_ORDER_MARK};
+use super::stream::BUFFER;
+use super::{objects, second_rules};
+use crate::rules::Rules;
 
 /// The least size of a span in bytes, unless its file or row group ends.
 const LEAST_SPAN_BYTES: u64 = 1 << 20;
@@ -57,12 +60,14 @@ impl Format {
         !self.is_packed() || is_compressed(Path::new(name))
     }
 
-    /// Returns the documents in the bytes of a span.
-    pub fn items(&self, name: &Path, bytes: Vec<u8>, how: &Reading) -> Items {
-        match self {
-            Self::Parquet(column) => (column.rows(name, bytes)).map_or_else(failed, |rows| of_rows(name, rows, how)),
-            _ => of_rows(name, objects(name, Box::new(Cursor::new(bytes)), how), how),
-        }
+    /// Returns the documents that the bytes of a span give by `rules`.
+    pub fn items(&self, rules: Rules, name: &Path, bytes: Vec<u8>, how: &Reading) -> Items {
+        let rows = match self {
+            Self::Parquet(column) => column.rows(name, bytes),
+            _ if rules <= Rules::Second => Ok(second_rules::rows(bytes, is_record(how))),
+            _ => Ok(objects::rows(name, Box::new(Cursor::new(bytes)), is_record(how))),
+        };
+        rows.map_or_else(failed, |rows| of_rows(name, rows, how))
     }
 
     /// Returns a range of spans in a file of `size` bytes. `open` takes a range of the stored bytes, and the byte at which
@@ -301,15 +306,9 @@ fn must_be_lines(head: &[u8]) -> Result<(), String> {
     if let (Err(error), []) = (read, &text[..]) {
         return Err(format!("members could not unpack it: {error}"));
     }
-    let lines = text
-        .strip_prefix(BYTE_ORDER_MARK)
-        .unwrap_or(&text)
-        .split(|byte| *byte == b'\n');
-    if lines
-        .filter_map(|line| line.trim_ascii().first())
-        .take(2)
-        .any(|sign| *sign != b'{')
-    {
+    let (text, _) = UTF_8.decode_with_bom_removal(&text);
+    let lines = text.lines().map(str::trim_ascii).filter(|line| !line.is_empty());
+    if lines.take(2).any(|line| !line.starts_with('{')) {
         return Err("only JSON with one object in each line can be streamed".to_owned());
     }
     Ok(())

@@ -12,7 +12,6 @@ use super::signatures::{GZIP, is_zstd, must_be_readable};
 
 /// Size of the read buffer in bytes, and of the start of a file that shows its format.
 pub(super) const BUFFER: usize = 64 << 10;
-pub(super) const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 pub(super) fn open(name: &Path, path: &Path) -> Result<Reader, SourceError> {
     let file = File::open(path).map_err(|error| SourceError::io(name, error))?;

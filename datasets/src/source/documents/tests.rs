@@ -358,8 +358,8 @@ fn a_table_that_would_lose_text_is_refused() {
 #[test]
 fn json_is_read_as_people_and_programs_write_it() {
     for json in [
-        r#"{"Text": "a", "score": NaN}|{"text": "b", "score": [-Infinity,],}"#,
-        "```json|// note|[|{\"text\": \"a\"},|{\"text\": \"b\"},|]|```",
+        r#"{"Text": "a", "score": NaN}|{"text": "b", "score": [-Infinity]}"#,
+        "[|{\"text\": \"a\"},|{\"text\": \"b\"}|]",
         "{\"text\": \"a\"}\r\u{feff}{\"text\": null, \"content\": [\"b\"]}",
         r#"{"version": 1, "data": [|{"text": "a"},|{"text": "b"}]}"#,
     ] {
@@ -378,6 +378,36 @@ fn json_is_read_as_people_and_programs_write_it() {
     refuses("a.json", br#"[{"text": "a"},"#, &["cut short"]);
     let broken = b"{\"text\": \"a\"}\n{\"text\": \"b\n{\"n\": [1,\n{\"text\":\n{\"text\": \"c\"}";
     assert_eq!(shown(Rules::CURRENT, "a.jsonl", broken, None), "a|!|!|!|c");
+}
+
+#[test]
+fn what_json_does_not_allow_is_refused_with_its_line() {
+    for (json, words) in [
+        ("{\"text\": \"a\"}|{\"text\": \"b\",}", ["line 2", "trailing comma"]),
+        ("[|  {|    \"text\": \"a\",|  }|]", ["line 4", "trailing comma"]),
+        ("{\"text\": \"a\"}|// note", ["line 2", "not JSON"]),
+        ("```json|{\"text\": \"a\"}|```", ["line 1", "not JSON"]),
+        ("|{\"n\": 1,|{\"text\": \"a\"}", ["line 2", "cut short"]),
+    ] {
+        for line_end in ["\n", "\r\n"] {
+            refuses("a.jsonl", json.replace('|', line_end).as_bytes(), &words);
+        }
+    }
+}
+
+#[test]
+fn no_part_of_a_broken_record_becomes_a_document_and_the_next_record_does() {
+    for json in [
+        r#"[{"text": "\ud83d", "in": {"text": "x"}}, {"text": "b"}]"#,
+        r#"[|  {|    "n": ?,|    "in": [|      {"text": "x"}|    ]|  },|  {"text": "b"}|]"#,
+        r#"{|"n": ?,|"text": "x"|}|{"text": "b"}"#,
+        r#"{"text": "He said|"x" to me"}|{"text": "b"}"#,
+    ] {
+        let json = json.replace('|', "\n");
+        assert_eq!(shown(Rules::CURRENT, "a.json", json.as_bytes(), None), "!|b", "{json}");
+    }
+    let after_open_string = b"{\"text\": \"a\r{\"text\": \"NaN\"}";
+    assert_eq!(shown(Rules::CURRENT, "a.jsonl", after_open_string, None), "!|NaN");
 }
 
 #[test]
@@ -514,6 +544,12 @@ fn an_endless_record_is_refused() {
         let error = items.next().unwrap().unwrap_err().to_string();
         assert!(error.contains("more than 512 MiB") && items.next().is_none(), "{error}");
     }
+}
+
+#[test]
+fn a_record_of_too_many_values_is_refused() {
+    let json = format!("{{\"text\": \"a\", \"n\": [{}0]}}", "0,".repeat(10_000_000));
+    refuses("a.jsonl", json.as_bytes(), &["line 1", "more than 512 MiB"]);
 }
 
 #[test]
