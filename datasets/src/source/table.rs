@@ -1,7 +1,7 @@
 //! Reads the rows of a CSV or TSV file.
 //!
-//! Valid files give the cells that pandas gives. This module splits them itself, because the library `csv` has no limit
-//! on a cell, and accepts a quotation that never ends: it would turn the rest of the file into one cell.
+//! Valid files give the cells that pandas gives. This module splits them itself, because `csv` and `csv-core` take almost
+//! twice as long for long texts, and turn the rest of a file into one cell if a quotation never ends.
 
 use std::io::{self, BufRead, Cursor};
 use std::path::{Path, PathBuf};
