@@ -107,7 +107,7 @@ mod tests {
         });
         let index: Index = serde_json::from_value(index).unwrap();
         let text = index.text_of(0, span.replace('|', "\n").into(), &Vocabulary::bytes());
-        String::from_iter(text.tokens.iter().map(|id| u8::try_from(*id).map_or('|', char::from)))
+        String::from_iter(text.tokens.into_iter().filter_map(char::from_u32)).replace('\n', "|")
     }
 
     #[test]
