@@ -129,7 +129,6 @@ use std::sync::Arc;
 
 use crate::chain::beacon::VrfKeys;
 use crate::chain::roster::Roster;
-use crate::chain::validators::Validators;
 use crate::chain::{ChainState, StateCache};
 use crate::config::RunConfig;
 use crate::types::*;

@@ -33,7 +33,7 @@ impl Margins {
         Some(Self {
             spare_validators: voting.count() as i64 - quorum as i64,
             audit_backlog: duties.iter().map(|(_, duty)| duty.backlog).max().unwrap_or(0).into(),
-            statement_age_rounds: agreed.round.0.saturating_sub(agreed.statements.accepted().0),
+            statement_age_rounds: agreed.round.0.saturating_sub(chain.statements.accepted().0),
         })
     }
 

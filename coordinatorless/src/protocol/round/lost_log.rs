@@ -18,7 +18,6 @@
 use std::collections::BTreeMap;
 
 use super::peers::Peers;
-use crate::chain::validators::Validators;
 use crate::protocol::context::Context;
 use crate::types::*;
 

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use crate::chain::ChainState;
 use crate::chain::branches::{branch_base, branch_number};
 use crate::chain::forks::{Fork, Standing};
-use crate::chain::validators::Validators;
 use crate::notice::{Missed, Notice};
 use crate::protocol::branches::other_branches::Choice;
 use crate::protocol::branches::regroup::Regrouping;

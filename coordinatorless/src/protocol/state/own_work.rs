@@ -1,6 +1,5 @@
 //! This peer's own part in a round: its training, its commit, its audits, and leaving.
 
-use crate::chain::validators::Validators;
 use crate::protocol::event::Effect;
 use crate::protocol::round::idle;
 use crate::protocol::{State, wal};

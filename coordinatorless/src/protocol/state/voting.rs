@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use crate::agreement::Output;
 use crate::chain::Draft;
-use crate::chain::validators::Validators;
 use crate::protocol::State;
 use crate::protocol::event::{Effect, Timer};
 use crate::protocol::round::departure::has_withdrawn;

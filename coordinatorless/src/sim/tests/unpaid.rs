@@ -152,7 +152,7 @@ fn a_leaver_is_paid_for_an_audit_that_ends_after_its_hand_over() {
     play(&mut bench, 0, 1);
     bench.event(0, Event::Leave);
     let me = bench.peers[0].keys.id();
-    assert!(bench.until(4, |bench| chain(bench, 1).has_left(&me)));
+    assert!(bench.until(4, |bench| chain(bench, 1).members.has_left(&me)));
     let may_stop =
         |bench: &Bench| !state(bench, 0).is_handing_over() && !state(bench, 0).awaits_audits(bench.now, false);
     assert!(bench.until(10, may_stop));
