@@ -8,7 +8,7 @@ use datasets::{NO_LOSS, conversations, token_id};
 use observer::output::usage;
 use serde_json::{Value, json};
 
-use crate::vocabulary::{GENERATION, Vocabulary, generation};
+use crate::model::vocabulary::{GENERATION, Vocabulary, generation};
 
 /// The key of `generation_config.json` that is true if a run has trained the model on conversations.
 pub const CHAT_KEY: &str = "murmur_chat";

@@ -48,7 +48,7 @@ pub use self::line::Line;
 pub use self::steps::Limit;
 use self::steps::Steps;
 use self::validators::{Growth, Traffic, ValidatorForecast};
-use crate::model_source::Originals;
+use crate::model::source::Originals;
 use crate::peer::resources::capacity::{disk_with, kept_of_round, writes_with};
 use crate::peer::settings::Settings;
 use crate::run_file::{RunPlan, codec_of, replay_rounds};

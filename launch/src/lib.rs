@@ -6,15 +6,15 @@
 //! - [`chat`]: asks a model with its chat template and its system message.
 //! - [`scoring`]: counts the right answers that a model writes.
 //! - [`device`]: `--device` and `--threads`.
-//! - [`captured`]: the graph of a captured model, and its sandbox.
-//! - [`shelf`]: results in the cache. [`capturing`] puts graphs of published models there, and [`prepared_ahead`] texts.
-//! - [`base_files`]: the files of a published model that exports pass on.
-//! - [`hub`]: downloads models and vocabularies from the Hugging Face Hub.
+//! - [`model::captured`]: the graph of a captured model, and its sandbox.
+//! - [`shelf`]: results in the cache. [`model::capturing`] puts graphs of published models there, and [`prepared_ahead`] texts.
+//! - [`model::base_files`]: the files of a published model that exports pass on.
+//! - [`model::hub`]: downloads models and vocabularies from the Hugging Face Hub.
 //! - [`run_file`]: RUN.toml becomes the configuration that all peers share; `trainer_config` reads the trainer's part of it.
 //! - [`peer_files`]: a peer's text, model and blobs.
-//! - [`base_model`]: the name, the licence and those files of the model from which a run's model descends.
-//! - [`learned`]: the context, the end tokens and the system message of a run's model; [`model_folder`] writes it as a folder, and [`gguf`] for llama.cpp and Ollama.
-//! - [`model_source`]: any model on disk, with its vocabulary.
+//! - [`model::base_model`]: the name, the licence and those files of the model from which a run's model descends.
+//! - [`model::learned`]: the context, the end tokens and the system message of a run's model; [`model::folder`] writes it as a folder, and [`model::gguf`] for llama.cpp and Ollama.
+//! - [`model::source`]: any model on disk, with its vocabulary.
 //! - [`peer`]: one running peer from start to end.
 //! - [`forecast`]: what a run will cost each member.
 //! - [`recipe`]: the settings that suit a model, a text and its members.
@@ -24,21 +24,13 @@
 // This documentation is for people who read the source, so it may link to private items.
 #![allow(rustdoc::private_intra_doc_links)]
 
-mod base_files;
-mod base_model;
-mod captured;
-mod capturing;
 mod chat;
 pub mod commands;
 pub mod demo;
 pub mod device;
 mod forecast;
-mod gguf;
-pub mod hub;
 mod ids;
-mod learned;
-mod model_folder;
-pub mod model_source;
+pub mod model;
 pub mod peer;
 pub mod peer_files;
 mod prepared_ahead;
@@ -46,6 +38,4 @@ mod recipe;
 pub mod run_file;
 mod scoring;
 mod shelf;
-mod start_model;
 mod trainer_config;
-mod vocabulary;

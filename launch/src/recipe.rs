@@ -19,12 +19,12 @@ use self::subject::{Subject, TUNING_EPOCHS};
 use self::text::PREPARED;
 pub use self::text::TextFacts;
 pub use self::wish::{Length, SMALLEST_PRESET, Wish};
-use crate::capturing;
 use crate::device::threads;
 use crate::forecast::card::{Card, Cards, HOME_MEMORY};
 use crate::forecast::rounds::{Rounds, SHORT_RUN, Sizing, TOKENS_PER_PARAMETER};
 use crate::forecast::text::SURVEYED;
 use crate::forecast::{DAY, Forecast, Machine, needed_verdict_rounds, time};
+use crate::model::capturing;
 use crate::run_file::{
     AMPLE_VESTING, LARGE_MODEL, LONG_VERDICT_ROUNDS, REPLAY_ROUNDS, RunPlan, Variants, choose, memory_of, two_digits,
 };

@@ -81,7 +81,7 @@ use self::validators::Validated;
 pub(crate) use self::variants::Variants;
 pub(crate) use self::written::typed_separator;
 pub(crate) use self::written::typed_value;
-use crate::capturing;
+use crate::model::capturing;
 use crate::trainer_config::{SEED_KEY, START_KEY, plain, planned_trainer_of, seed_of, stored_tables};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -480,7 +480,7 @@ impl RunPlan {
 
     /// Returns the size of the model, whether the run trains all of it or only adapters.
     pub(crate) fn param_count(&self) -> usize {
-        crate::captured::param_count(&self.architecture(), self.graph())
+        crate::model::captured::param_count(&self.architecture(), self.graph())
     }
 
     /// Returns the data sets besides the first one, and the stages.
@@ -495,7 +495,7 @@ impl RunPlan {
             seq_len: self.training.seq_len,
             held_out_permille: self.held_out_permille,
             reading: self.reading.clone(),
-            packing: crate::captured::packing(self.graph().is_some()),
+            packing: crate::model::captured::packing(self.graph().is_some()),
             ..PrepareOptions::default()
         }
     }
@@ -608,7 +608,7 @@ impl RunPlan {
         let model = self.architecture();
         let groups = model
             .outline()
-            .map(|outline| format!(" {}", crate::captured::describe(outline)));
+            .map(|outline| format!(" {}", crate::model::captured::describe(outline)));
         let params = self.param_count() as u64;
         let flops = model.flops_per_token_at(self.training.seq_len) as f64;
         format!(

@@ -18,7 +18,7 @@ use gradient_verify::proof::measure::{
 };
 use murmur::commands::audit::proof;
 use murmur::device::{device, threads};
-use murmur::model_source::{LoadedModel, ModelArgs};
+use murmur::model::source::{LoadedModel, ModelArgs};
 use observer::output::{print_json, usage};
 use serde_json::json;
 use trainer::config::{OptimizerKind, TrainingConfig};

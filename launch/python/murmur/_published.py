@@ -1,6 +1,6 @@
 """Captures the folder of a model of transformers. The program `murmur` runs this module for families that it lacks.
 
-The argument is a request in JSON; see `launch/src/capturing.rs`. The last line of the output is the answer, also in JSON.
+The argument is a request in JSON; see `launch/src/model/capturing.rs`. The last line of the output is the answer, also in JSON.
 """
 
 from __future__ import annotations

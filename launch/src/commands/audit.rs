@@ -13,7 +13,7 @@ use observer::output::usage;
 use self::proof::ProofArgs;
 use self::round::RoundArgs;
 use crate::device::ComputeArgs;
-use crate::model_source::ModelArgs;
+use crate::model::source::ModelArgs;
 
 #[derive(Debug, Args)]
 pub struct AuditArgs {

@@ -30,9 +30,9 @@ use super::questions::Task;
 use super::questions::open_ended;
 use super::questions::sources::{Source, one_source};
 use crate::device::is_pipe;
-use crate::model_source::{AnyModel, LoadedModel};
+use crate::model::source::{AnyModel, LoadedModel};
+use crate::model::vocabulary::Vocabulary;
 use crate::peer_files::text_root;
-use crate::vocabulary::Vocabulary;
 
 impl EvalArgs {
     /// Returns whether the arguments name a text. Otherwise, the run's own text for evaluation is read.

@@ -15,20 +15,20 @@ use trainer::checkpoint::Dtype;
 use trainer::checkpoint::gguf_writer::FileType;
 
 use self::card::{Card, Library, Run};
-use crate::base_files::is_legal;
-use crate::base_model::BaseModel;
-use crate::captured::read_graph;
-use crate::capturing;
 use crate::chat::learned_system;
-use crate::gguf::{self, GgufExport, MODELFILE, name_in_ollama};
-use crate::learned::with_end_tokens;
-use crate::model_folder::ModelFolder;
-use crate::model_source::{AnyModel, ModelArgs};
+use crate::model::base_files::is_legal;
+use crate::model::base_model::BaseModel;
+use crate::model::captured::read_graph;
+use crate::model::capturing;
+use crate::model::folder::ModelFolder;
+use crate::model::gguf::{self, GgufExport, MODELFILE, name_in_ollama};
+use crate::model::learned::with_end_tokens;
+use crate::model::source::{AnyModel, ModelArgs};
+use crate::model::vocabulary::Vocabulary;
 use crate::peer::compute::checkpoints::better_model;
 use crate::peer_files::{ModelVersion, load_model, vocabulary};
 use crate::run_file::{QWEN_TOKENIZER_FORCED, forces_other_tokenizer};
 use crate::trainer_config::trainer_of;
-use crate::vocabulary::Vocabulary;
 
 const NOT_BUILT_IN: &str = "this model is a captured module or of a family that is not built in, and Murmur writes GGUF only for llama, qwen2, qwen3 and gpt2";
 

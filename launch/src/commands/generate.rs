@@ -24,9 +24,9 @@ use super::audit::proof;
 use crate::chat::{Chat, ChatArgs};
 use crate::device::fault::catch;
 use crate::device::{ComputeArgs, device_for_generating};
-use crate::model_source::{AnyModel, ModelArgs};
+use crate::model::source::{AnyModel, ModelArgs};
+use crate::model::vocabulary::Vocabulary;
 use crate::peer_files::ModelVersion;
-use crate::vocabulary::Vocabulary;
 
 #[derive(Debug, Args)]
 pub struct GenerateArgs {

@@ -19,7 +19,7 @@ use trainer::graph::{Batch, Graph, Outline};
 
 use crate::device::fault::catch;
 use crate::forecast::card::CardMemory;
-use crate::model_source::AnyModel;
+use crate::model::source::AnyModel;
 use crate::run_file::RunPlan;
 use crate::run_file::Workload;
 

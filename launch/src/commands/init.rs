@@ -11,19 +11,19 @@ use observer::peer_dir::{OwnSettings, PeerDir};
 
 use super::data::show::in_one_line;
 use super::plan::MachineArgs;
-use crate::captured::must_have_sandbox;
 use crate::forecast::advice::Adviser;
 use crate::forecast::expected::validator_count;
 use crate::forecast::needs::{MainMemory, relay_advice};
 use crate::forecast::scaling::Scaling;
 use crate::forecast::text::cost_in_words;
 use crate::forecast::{Expected, Forecast, length_in_words};
-use crate::model_source::must_read_alike;
+use crate::model::captured::must_have_sandbox;
+use crate::model::source::must_read_alike;
+use crate::model::vocabulary::Vocabulary;
 use crate::peer::resources::capacity;
 use crate::recipe::presets::BetterModel;
 use crate::recipe::{Length, Recipe, SMALLEST_PRESET, TextFacts, Wish};
 use crate::run_file::RunPlan;
-use crate::vocabulary::Vocabulary;
 
 #[derive(Debug, Args)]
 pub struct InitArgs {

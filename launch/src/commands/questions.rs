@@ -19,7 +19,7 @@ use trainer::eval::MultipleChoice;
 use self::benchmarks::{Asked, Benchmark, is_subject};
 use self::plain::Record;
 use crate::chat::{Chat, ChatArgs};
-use crate::vocabulary::Vocabulary;
+use crate::model::vocabulary::Vocabulary;
 
 /// The questions of one file, as tokens.
 pub struct Task {

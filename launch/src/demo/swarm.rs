@@ -21,7 +21,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::cheat::Cheat;
 use crate::commands::data;
-use crate::model_source;
+use crate::model::source;
 use crate::run_file::{DEMO_RUN, RunPlan, Text};
 
 /// These variables describe the user's own peer, and would spoil the demo.
@@ -115,9 +115,9 @@ pub fn prepare(args: &SwarmArgs, progress: &Progress) -> Result<Swarm> {
         genesis.collect(),
     )?;
     let mut config = data::prepare_sets(&plan, &prepared, config)?;
-    crate::learned::store_origin(&plan, None, &mut config)?;
+    crate::model::learned::store_origin(&plan, None, &mut config)?;
     for dir in &dirs {
-        crate::base_model::BaseModel::install(&plan, None, dir, &mut config)?;
+        crate::model::base_model::BaseModel::install(&plan, None, dir, &mut config)?;
     }
     let known = addresses(keys.iter().map(|keys| keys.id()))?;
     let kinds = args.cheat.iter().flat_map(|kind| vec![*kind; kind.peers()]);

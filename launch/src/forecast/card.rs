@@ -12,8 +12,8 @@ use tch::Device;
 use trainer::config::Precision;
 use trainer::placement::Placement;
 
-use crate::captured::on_gpu;
 use crate::device::GPU_RESERVE;
+use crate::model::captured::on_gpu;
 use crate::run_file::{RunPlan, Workload, memory_of};
 
 /// The main memory that training may take on a home computer.

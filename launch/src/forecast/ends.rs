@@ -4,7 +4,7 @@ use coordinatorless::config::RunConfig;
 
 use super::expected::Machine;
 use super::line::Line;
-use crate::model_source::Originals;
+use crate::model::source::Originals;
 use crate::run_file::RunPlan;
 
 /// Seconds that one core needs for each parameter of a start model, to check and to load it.

@@ -11,7 +11,7 @@ use trainer::placement::Placement;
 use trainer::sketch::Jitter;
 
 use super::card::Pace;
-use crate::captured::sandboxed;
+use crate::model::captured::sandboxed;
 use crate::run_file::{Workload, within_main_memory};
 
 /// The size of a captured model's random weights.

@@ -29,10 +29,10 @@ use super::data::batches::Batches;
 use super::data::sets::Sets;
 use super::data::text::{Sources, Text};
 use super::settings::Settings;
-use crate::captured::{read_graph, sandboxed};
+use crate::model::captured::{read_graph, sandboxed};
+use crate::model::start_model::StartModel;
 use crate::peer_files::{dataset, vocabulary};
 use crate::run_file::{codec_of, within_main_memory};
-use crate::start_model::StartModel;
 use crate::trainer_config::{order_seed, trainer_of};
 
 /// Takes a record of a [`ModelSource`](coordinatorless::node::ModelSource), and returns it with its shards.
@@ -58,7 +58,7 @@ pub struct RunContext {
     pub text: Text,
     /// The text's vocabulary, which is also the model's.
     pub vocabulary: Vocabulary,
-    /// The path and the hash (model root) with which [`load_start_model`](crate::model_source::load_start_model) reads the
+    /// The path and the hash (model root) with which [`load_start_model`](crate::model::source::load_start_model) reads the
     /// model that the run starts from, unless that model is random.
     pub start: Option<(PathBuf, Hash)>,
     pub(super) start_model: Option<StartModel>,

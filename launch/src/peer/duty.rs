@@ -9,7 +9,7 @@ use observer::validators::audit_steps;
 use crate::device::devices;
 use crate::forecast::card::Card;
 use crate::forecast::duration::time;
-use crate::start_model::workload_of;
+use crate::model::start_model::workload_of;
 
 /// The speed is that of the fastest of so many last rounds.
 const TIMED_ROUNDS: usize = 8;

@@ -15,12 +15,12 @@ use trainer::config::{LoraConfig, ModelConfig};
 use super::size::must_fit_somewhere;
 use super::text::{SHORTEST_CONTEXT, TextFacts};
 use super::wish::{Length, Wish};
-use crate::capturing::{self, Shape};
 use crate::forecast::card::HOME_MEMORY;
 use crate::forecast::rounds::{TUNING_ROUNDS, fewest_rounds};
 use crate::forecast::sizes::with_qk_norm;
 use crate::forecast::text::{MOST_EPOCHS, manifest_in};
-use crate::hub;
+use crate::model::capturing::{self, Shape};
+use crate::model::hub;
 use crate::run_file::{Choices, LARGE_MODEL, RunPlan, vocabulary};
 
 /// Fine-tuning reads its text this many times.
@@ -209,7 +209,7 @@ fn capture(wish: &Wish, source: &Path, text: &mut TextFacts, most: u64) -> Resul
             None => vocabulary(&source.to_string_lossy(), Path::new("."), "--model")?,
         },
         seq_len: longest,
-        packing: crate::captured::packing(true),
+        packing: crate::model::captured::packing(true),
         ..PrepareOptions::default()
     };
     options.reading.column.clone_from(&wish.column);

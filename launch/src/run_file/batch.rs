@@ -16,7 +16,7 @@ use trainer::placement::{Frozen, Placement};
 
 use super::RunPlan;
 use super::memory::usual_file_bytes;
-use crate::hub;
+use crate::model::hub;
 
 /// Muon's share of a step's operations above which the founder is told.
 const WASTEFUL: f64 = 0.3;
@@ -69,7 +69,7 @@ impl Workload {
     }
 
     pub fn param_count(&self) -> usize {
-        crate::captured::param_count(&self.model, self.graph.as_ref())
+        crate::model::captured::param_count(&self.model, self.graph.as_ref())
     }
 
     /// Names the largest preset below this decoder that `fits` with the same settings, in files of the same kind.

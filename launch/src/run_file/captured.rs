@@ -11,7 +11,7 @@ use trainer::checkpoint::{import_graph, is_captured};
 use trainer::config::{LoraConfig, ModelConfig, TrainingConfig};
 use trainer::graph::{Graph, Outline};
 
-use crate::capturing::{self, Shape};
+use crate::model::capturing::{self, Shape};
 
 /// A model with more tokens than this was not meant for bytes.
 const MOST_TOKENS_FOR_BYTES: usize = 512;
@@ -43,7 +43,7 @@ pub(super) fn capture(source: &Path, training: &mut TrainingConfig) -> Result<Pa
     };
     // `init` and `plan` read many variants of one run file.
     static WARNED: Once = Once::new();
-    WARNED.call_once(|| crate::hub::warn_of_unused_adapter(source));
+    WARNED.call_once(|| crate::model::hub::warn_of_unused_adapter(source));
     capturing::captured(source, shape, false).map_err(|error| usage(format!("model.from: {error}")))
 }
 

@@ -13,9 +13,9 @@ use trainer::config::ModelConfig;
 use trainer::graph::Outline;
 
 use super::table::path_in;
-use crate::hub::{is_model_file, is_vocabulary_file, on_disk};
+use crate::model::hub::{is_model_file, is_vocabulary_file, on_disk};
+use crate::model::vocabulary::Vocabulary as AnyVocabulary;
 use crate::trainer_config::plain;
-use crate::vocabulary::Vocabulary as AnyVocabulary;
 
 /// The settings of a model that change none of its parameters, unless it has learned positions.
 const FREE: [&str; 3] = ["max_seq_len", "rope_theta", "rope_scaling"];

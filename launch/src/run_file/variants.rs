@@ -8,7 +8,7 @@ use tracing::subscriber::{NoSubscriber, with_default};
 
 use super::table::{get, lay_over};
 use super::{RunPlan, run_text, written};
-use crate::hub;
+use crate::model::hub;
 
 /// The settings that may name a model on the Hub.
 const ON_THE_HUB: [&str; 2] = ["model.from", "tokenizer"];

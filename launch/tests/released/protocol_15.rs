@@ -76,7 +76,7 @@ fn a_successor_takes_over_once_the_last_model_is_saved() {
     // The successor of a run with LoRA trains new adapters for the merged model.
     fs::write(home.join("empty.toml"), "").unwrap();
     succeeds(home, &train("lora").replace("run.toml", "empty.toml"));
-    let merged = murmur::model_source::LoadedModel::of_path(&home.join("expected/merged"), "").unwrap();
+    let merged = murmur::model::source::LoadedModel::of_path(&home.join("expected/merged"), "").unwrap();
     let layout = trainer::model::Layout::new(&merged.config);
     let start = trainer::checkpoint::load(&home.join("after-lora/start.safetensors"), &layout).unwrap();
     assert!(start == merged.params);

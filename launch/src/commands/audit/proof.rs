@@ -27,9 +27,9 @@ use crate::commands::questions::open_ended::{Asking, OpenEnded};
 use crate::commands::questions::sources::{Source, one_source};
 use crate::commands::questions::{Task, plain};
 use crate::device::{ComputeArgs, is_pipe, model_for_inference};
-use crate::model_source::{AnyModel, LoadedModel, ModelArgs};
+use crate::model::source::{AnyModel, LoadedModel, ModelArgs};
+use crate::model::vocabulary::Vocabulary;
 use crate::peer_files::{held_out_sample, text_root};
-use crate::vocabulary::Vocabulary;
 
 #[derive(Debug, Args)]
 pub struct ProofArgs {

@@ -10,9 +10,9 @@ use tch::{Device, Kind, TchError, Tensor};
 use trainer::device::{driver_version, gpu_info, gpus, multiply, release_gpu_cache, unused_gpu, why_no_gpu};
 
 use super::check::{Check, State};
-use crate::captured::try_sandbox;
 use crate::device::fault::Fault;
 use crate::device::first_gpu_fault;
+use crate::model::captured::try_sandbox;
 
 /// How long matrix products are timed in each precision.
 const MEASURED: Duration = Duration::from_millis(300);

@@ -14,13 +14,13 @@ use observer::output::{Progress, usage};
 use observer::passes::keep_pass;
 use observer::peer_dir::{OwnSettings, PeerDir};
 
-use crate::captured::read_graph;
 use crate::forecast::Expected;
-use crate::model_source::Originals;
+use crate::model::captured::read_graph;
+use crate::model::source::Originals;
+use crate::model::start_model::workload_of;
 use crate::peer::joining::{admission, network};
 use crate::peer::resources::capacity;
 use crate::run_file::{RunPlan, Workload, must_describe_a_run};
-use crate::start_model::workload_of;
 use crate::trainer_config::trainer_of;
 
 pub struct Subject {

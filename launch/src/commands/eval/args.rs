@@ -7,7 +7,7 @@ use clap::Args;
 use crate::chat::ChatArgs;
 use crate::commands::questions::open_ended::{self, ScoringArgs};
 use crate::device::ComputeArgs;
-use crate::model_source::ModelArgs;
+use crate::model::source::ModelArgs;
 
 /// The default of `--sequences`.
 pub(super) const SEQUENCES: u64 = 64;

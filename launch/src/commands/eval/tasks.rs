@@ -18,7 +18,7 @@ use crate::commands::audit::{self, proof};
 use crate::commands::questions::Task;
 use crate::commands::questions::open_ended::{Asking, OpenEnded};
 use crate::commands::questions::sources::{Source, sources};
-use crate::model_source::{AnyModel, LoadedModel};
+use crate::model::source::{AnyModel, LoadedModel};
 
 const PROSE: &str = "The expected answers are free text, so no scorer can tell whether another answer is right. \
     If one part of them counts, name it with --pattern or --scorer";

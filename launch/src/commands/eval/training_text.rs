@@ -17,7 +17,7 @@ use trainer::eval::{bits_per_byte, loss};
 
 use crate::commands::data::{manifest_of, prepared};
 use crate::device::is_pipe;
-use crate::model_source::{AnyModel, ModelArgs};
+use crate::model::source::{AnyModel, ModelArgs};
 
 /// The number of prepared sequences that are in memory at once.
 const AT_ONCE: usize = 64;

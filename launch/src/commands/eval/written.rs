@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use trainer::generate::PROMPTS_AT_ONCE;
 use trainer::model::Model;
 
+use crate::model::vocabulary::Vocabulary;
 use crate::scoring::{Answer, GenerationTask, Question, Scorer};
-use crate::vocabulary::Vocabulary;
 
 const MISSES: usize = 3;
 /// The most characters that a miss shows of a text.

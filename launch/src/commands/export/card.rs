@@ -21,9 +21,9 @@ use observer::{plain, repairs};
 use serde_json::{Value, json};
 use trainer::config::{Algorithm, CodecKind, OptimizerKind};
 
-use crate::base_files::CARD;
-use crate::base_model::BaseModel;
-use crate::gguf::{MODEL, MODELFILE};
+use crate::model::base_files::CARD;
+use crate::model::base_model::BaseModel;
+use crate::model::gguf::{MODEL, MODELFILE};
 use crate::peer::data::sets;
 use crate::trainer_config::{START_KEY, trainer_of};
 
@@ -70,7 +70,7 @@ impl Run {
 
     /// Returns whether the model descends from one that was trained elsewhere.
     pub fn has_foreign_start(&self) -> bool {
-        crate::learned::origin(&self.dir).is_ok_and(|origin| origin.context.is_none())
+        crate::model::learned::origin(&self.dir).is_ok_and(|origin| origin.context.is_none())
     }
 
     /// Writes `contributors.csv` if members have points, and returns the card's paragraph about it.

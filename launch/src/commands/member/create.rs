@@ -17,16 +17,16 @@ use trainer::checkpoint::adapters;
 
 use super::inputs::compare_text;
 use super::successor::Source;
-use crate::base_model::BaseModel;
 use crate::commands::data;
 use crate::forecast::Expected;
 use crate::forecast::text::{MOST_EPOCHS, cost_in_words};
-use crate::learned;
-use crate::model_source::{Installed, Originals};
+use crate::model::base_model::BaseModel;
+use crate::model::learned;
+use crate::model::source::{Installed, Originals};
+use crate::model::start_model::frozen::Frozen;
 use crate::peer::lifecycle::directory::{must_be_free, remove};
 use crate::peer::resources::{capacity, place};
 use crate::run_file::{PlannedSets, RunPlan, Text};
-use crate::start_model::frozen::Frozen;
 
 /// Files and folders of a new peer, besides `run.toml`.
 const PARTS: [&str; 9] = [
@@ -35,9 +35,9 @@ const PARTS: [&str; 9] = [
     "peer.toml",
     "start.graph",
     "start.safetensors",
-    crate::start_model::FOLDER,
-    crate::base_model::FOLDER,
-    crate::hub::ORIGIN,
+    crate::model::start_model::FOLDER,
+    crate::model::base_model::FOLDER,
+    crate::model::hub::ORIGIN,
     carried::FILE,
 ];
 

@@ -16,7 +16,7 @@ use observer::output::usage;
 use observer::peer_dir::PeerDir;
 
 use crate::commands::data::{manifest_of, prepared};
-use crate::model_source::AnyModel;
+use crate::model::source::AnyModel;
 use crate::peer::data::sets::folder;
 use crate::run_file::{RunPlan, Text, default_held_out, typed_separator};
 use crate::trainer_config::start_root;

@@ -116,7 +116,9 @@ impl TextArgs {
             let options = PrepareOptions {
                 tokenizer: vocabulary(&dir, &first)?,
                 seq_len: first.data.seq_len as usize,
-                packing: crate::captured::packing(crate::trainer_config::trainer_of(&first)?.0.outline().is_some()),
+                packing: crate::model::captured::packing(
+                    crate::trainer_config::trainer_of(&first)?.0.outline().is_some(),
+                ),
                 ..PrepareOptions::default()
             };
             let before = mix.start_of(from).saturating_mul(first.data.seq_len.into());

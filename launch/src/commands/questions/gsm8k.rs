@@ -9,8 +9,8 @@ use rand_mt::Mt;
 use super::layout;
 use super::plain::{self, Record};
 use crate::chat::Chat;
+use crate::model::vocabulary::Vocabulary;
 use crate::scoring::{GenerationTask, Question, Scorer};
-use crate::vocabulary::Vocabulary;
 
 pub const NAME: &str = "gsm8k";
 /// The test split and the training split on the Hub.

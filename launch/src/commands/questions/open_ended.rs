@@ -12,11 +12,11 @@ use observer::slots;
 use super::gsm8k::{self, Prompting};
 use super::sources::Source;
 use crate::chat::ChatArgs;
-use crate::learned::with_end_tokens;
-use crate::model_source::ModelArgs;
+use crate::model::learned::with_end_tokens;
+use crate::model::source::ModelArgs;
+use crate::model::vocabulary::Vocabulary;
 use crate::peer_files::{held_out_sample, vocabulary};
 use crate::scoring::{GenerationTask, HELD_OUT_SEQUENCES, Questions, Scorer};
-use crate::vocabulary::Vocabulary;
 
 /// The most tokens in a file of conversations. All of them stay in memory.
 const MAX_FILE_TOKENS: usize = 50_000_000;

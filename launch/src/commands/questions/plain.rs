@@ -13,7 +13,7 @@ use trainer::eval::MultipleChoice;
 
 use super::layout::{self, Answers, Question};
 use crate::chat::Chat;
-use crate::vocabulary::Vocabulary;
+use crate::model::vocabulary::Vocabulary;
 
 /// Maximum number of questions in a file.
 const MAX_QUESTIONS: usize = 1_000_000;

@@ -18,8 +18,8 @@ use trainer::checkpoint::Dtype;
 use trainer::eval::HeldOut;
 
 use super::warnings::Warnings;
-use crate::learned::{origin, with_end_tokens};
-use crate::model_folder::ModelFolder;
+use crate::model::folder::ModelFolder;
+use crate::model::learned::{origin, with_end_tokens};
 use crate::peer::context::RunContext;
 use crate::peer::ruin::is_ancestor;
 

@@ -24,12 +24,12 @@ use super::task_score::TaskScorer;
 use super::turns::Turns;
 use super::validation::ValidationFile;
 use crate::device::fault::{Fault, catch};
-use crate::learned::origin;
+use crate::model::learned::origin;
+use crate::model::vocabulary::decode_after;
 use crate::peer::context::RunContext;
 use crate::peer::resources::capacity::takes_turns;
 use crate::peer::resources::placed::Placed;
 use crate::peer::ruin::{Losses, Measurement, Subject, WORSE};
-use crate::vocabulary::decode_after;
 
 /// Most held-out sequences in an evaluation.
 const MOST_SEQUENCES: u64 = 200;

@@ -9,7 +9,7 @@ use observer::output::Progress;
 use observer::peer_dir::write_whole;
 
 use super::download::download;
-use crate::base_model::BaseModel;
+use crate::model::base_model::BaseModel;
 
 /// Downloads the files that are missing. The peers of the ticket may lack them too, and the member then joins without them.
 ///

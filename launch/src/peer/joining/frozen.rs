@@ -10,9 +10,9 @@ use trainer::graph::Outline;
 
 use super::download::download;
 use super::start::Fetch;
+use crate::model::start_model::frozen::{Frozen, skeleton_path};
+use crate::model::start_model::{place, skeleton};
 use crate::peer::resources::capacity::must_fit_downloads;
-use crate::start_model::frozen::{Frozen, skeleton_path};
-use crate::start_model::{place, skeleton};
 
 /// Writes the graph if the run names its frozen weights. After a failure, the caller fetches it from the peers.
 pub async fn fetch(start: &Fetch<'_>, config: &RunConfig, outline: &Outline) {

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use super::download::INTERRUPTION;
-use crate::start_model::StartFile;
+use crate::model::start_model::StartFile;
 
 /// Bytes read at a time.
 const BUFFER: usize = 256 << 10;

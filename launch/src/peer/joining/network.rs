@@ -27,7 +27,7 @@ use trainer::graph::Graph;
 
 use super::download::{Meter, download};
 use super::{admission, limits};
-use crate::captured::read_graph;
+use crate::model::captured::read_graph;
 use crate::peer::lifecycle::directory::OpenPeer;
 use crate::peer::resources::capacity;
 use crate::trainer_config::trainer_of;

@@ -18,9 +18,9 @@ use tokio::sync::watch;
 
 use super::download::{Meter, SHARED, download};
 use super::hub;
-use crate::hub::{cache, note_origin};
+use crate::model::hub::{cache, note_origin};
+use crate::model::start_model::{StartFile, StartModel, adopt, place};
 use crate::peer_files::hash_of_file;
-use crate::start_model::{StartFile, StartModel, adopt, place};
 
 const THE_MODEL: &str = "the model that the run starts from";
 /// How long a member watches the Hub before it tries the peers, and how long it tries them.

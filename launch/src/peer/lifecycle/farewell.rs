@@ -46,7 +46,7 @@ pub fn tell(peer: &PeerDir, invocation: &Invocation, outcome: Result<()>) -> Res
             progress.line(&format!("{repairs}Stopped. To continue: {again}"));
         }
     }
-    let prompt = match crate::learned::has_answers(peer) {
+    let prompt = match crate::model::learned::has_answers(peer) {
         true => "\"YOUR QUESTION\"",
         false => "\"Once upon a time\"",
     };

@@ -26,7 +26,7 @@ use observer::peer_dir::{PeerDir, write_whole};
 use rustix::fs::{Access, access};
 
 use super::tickets::Tickets;
-use crate::start_model;
+use crate::model::start_model;
 
 /// Seats of the folder's pass. A slot takes one, once.
 const SEATS: u32 = 1024;
@@ -162,7 +162,7 @@ impl Folder {
 /// blocks and the model are left out, and the peer fetches what it needs.
 pub fn link_files(from: &PeerDir, to: &PeerDir) -> Result<()> {
     let _ = fs::hard_link(from.start_model(), to.start_model());
-    for name in [start_model::FOLDER, crate::base_model::FOLDER] {
+    for name in [start_model::FOLDER, crate::model::base_model::FOLDER] {
         if from.path().join(name).is_dir() {
             let _ = link_folder(&from.path().join(name), &to.path().join(name));
         }

@@ -12,11 +12,11 @@ use tch::Device;
 use trainer::graph::Graph;
 use trainer::placement::Placement;
 
-use crate::captured::{on_gpu, param_count};
 use crate::device::GPU_RESERVE;
+use crate::model::captured::{on_gpu, param_count};
+use crate::model::start_model::workload_of;
 use crate::peer::resources::capacity::disk_for;
 use crate::run_file::memory_of;
-use crate::start_model::workload_of;
 use crate::trainer_config::{start_root, trainer_of};
 
 /// Number of the text's files that the page names.

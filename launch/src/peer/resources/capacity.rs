@@ -37,10 +37,10 @@ use trainer::optimizer::FirstMomentum;
 use super::ladder::Ladder;
 use super::memory::{self, Free};
 use crate::device::{devices, must_compute};
+use crate::model::start_model::{self, StartModel, workload_of};
 use crate::peer::settings::Settings;
 use crate::peer_files::{ALWAYS_SAVED, FLUSH_INTERVAL};
 use crate::run_file::{Workload, audited_leaves, codec_of, memory_for_audits, memory_of};
-use crate::start_model::{self, StartModel, workload_of};
 use crate::trainer_config::trainer_of;
 
 /// Number of models on disk: the last two snapshots, the next one while it is written, and the current model.

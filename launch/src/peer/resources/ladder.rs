@@ -22,8 +22,8 @@ use trainer::outer_step::agreed_layout;
 use trainer::placement::{Frozen, Placement};
 
 use super::memory;
-use crate::captured;
 use crate::device::GPU_RESERVE;
+use crate::model::captured;
 use crate::run_file::{Workload, memory_of};
 
 /// The most jobs for which a peer stays on a lower rung although a higher one seems to fit.

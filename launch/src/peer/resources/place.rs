@@ -29,7 +29,7 @@ const READ: [&str; 7] = [
 /// Folders in which a peer changes files in place.
 const CHANGED_FOLDERS: [&str; 2] = ["blobs", "wal"];
 /// Folders in which a peer adds, reads and deletes files, but changes none.
-const FOLDERS: [&str; 3] = ["accumulator", "snapshots", crate::start_model::FOLDER];
+const FOLDERS: [&str; 3] = ["accumulator", "snapshots", crate::model::start_model::FOLDER];
 
 /// Checks that this user can keep a peer's files in `dir`, which need not exist yet.
 ///

@@ -12,8 +12,8 @@ use trainer::device::{gpu_info, release_gpu_cache};
 
 use super::ladder::{Ladder, Room};
 use crate::device::fault::{Fault, catch};
+use crate::model::start_model::workload_of;
 use crate::peer::context::RunContext;
-use crate::start_model::workload_of;
 
 /// The model on each device, and the choice of its placement.
 pub struct Placed {

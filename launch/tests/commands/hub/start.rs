@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use murmur::model_source::load_start_model;
+use murmur::model::source::load_start_model;
 use observer::allowance::LocalTime;
 use observer::events::now;
 use observer::peer_dir::PeerDir;

@@ -27,7 +27,7 @@ use trainer::checkpoint::{self, StoredModel, import_parameters, import_weights, 
 use trainer::graph::Graph;
 use trainer::model::Layout;
 
-use crate::captured::read_graph;
+use crate::model::captured::read_graph;
 use crate::run_file::Workload;
 use crate::trainer_config::{PUBLISHED_KEY, plain, start_root, trainer_of};
 

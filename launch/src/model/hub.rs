@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 use trainer::checkpoint::{adapters, is_companion, model_config};
 use trainer::config::ModelConfig;
 
-use crate::base_files::{CARD, is_passed_on};
-use crate::capturing;
+use crate::model::base_files::{CARD, is_passed_on};
+use crate::model::capturing;
 
 /// The file in a peer's directory that names the model from which its run starts.
 pub(crate) const ORIGIN: &str = "start.json";

@@ -3,7 +3,7 @@
 use datasets::Vocabulary;
 use trainer::checkpoint::gguf::Value;
 
-use crate::vocabulary::generation;
+use crate::model::vocabulary::generation;
 
 pub struct Sampling {
     pub temperature: f64,

@@ -19,10 +19,10 @@ use trainer::config::ModelConfig;
 use trainer::model::{Layout, Model};
 
 use crate::device::model_for_inference;
+use crate::model::start_model::{StartModel, load_snapshot};
+use crate::model::vocabulary::Vocabulary;
 use crate::peer_files::{ModelVersion, load_model, with_stored_outer_state};
-use crate::start_model::{StartModel, load_snapshot};
 use crate::trainer_config::model_of;
-use crate::vocabulary::Vocabulary;
 
 mod adapters;
 mod any;
@@ -129,7 +129,7 @@ impl LoadedModel {
     /// `path` is neither a Hugging Face folder nor a GGUF file, or Murmur does not support the model (exit code 2).
     pub fn of_path(path: &Path, option: &str) -> Result<Self> {
         let model = AnyModel::decoder_at(path, option)?.read()?;
-        crate::hub::warn_of_unused_adapter(path);
+        crate::model::hub::warn_of_unused_adapter(path);
         Ok(model.loaded)
     }
 }

@@ -11,13 +11,13 @@ use trainer::checkpoint::adapters::{Peft, has_only_adapters};
 use trainer::model::Layout;
 
 use super::AnyModel;
-use crate::base_model::{BaseModel, Place, keeper_of};
-use crate::captured::read_graph;
-use crate::hub::{is_model_file, on_disk};
-use crate::start_model::StartModel;
+use crate::model::base_model::{BaseModel, Place, keeper_of};
+use crate::model::captured::read_graph;
+use crate::model::hub::{is_model_file, on_disk};
+use crate::model::start_model::StartModel;
+use crate::model::vocabulary::Vocabulary;
+use crate::model::{capturing, learned};
 use crate::trainer_config::trainer_of;
-use crate::vocabulary::Vocabulary;
-use crate::{capturing, learned};
 
 /// The model is the first of these: the one in the same folder, that of the peer which has kept the adapters, the one that
 /// they name, and that of the peer in `dir`.

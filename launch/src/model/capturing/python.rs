@@ -21,7 +21,7 @@ def major(name):
 print(*(name for name, least in [('torch', 2), ('transformers', 5), ('pip', 0)] if not u.find_spec(name) or major(name) < least))";
 
 macro_rules! modules {
-    ($($name:literal),+) => { [$(($name, include_str!(concat!("../../python/murmur/", $name, ".py")))),+] };
+    ($($name:literal),+) => { [$(($name, include_str!(concat!("../../../python/murmur/", $name, ".py")))),+] };
 }
 
 pub(super) const MODULES: [(&str, &str); 12] = modules!(

@@ -15,7 +15,7 @@ use trainer::config::{LoraConfig, ModelConfig};
 use trainer::graph::Graph;
 use trainer::model::Layout;
 
-use crate::vocabulary::{GENERATION, generation};
+use crate::model::vocabulary::{GENERATION, generation};
 
 /// A folder to write, with the vocabulary of its model.
 pub struct ModelFolder<'a> {
@@ -66,7 +66,7 @@ impl ModelFolder<'_> {
             path.parent().map(std::fs::create_dir_all).transpose()?;
             write_whole(&path, text.as_bytes())?;
         }
-        crate::base_model::name_in_adapters(dir, self.path)
+        crate::model::base_model::name_in_adapters(dir, self.path)
     }
 
     fn files(&self) -> BTreeMap<String, String> {

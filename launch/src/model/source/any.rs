@@ -24,17 +24,17 @@ use trainer::graph::Graph;
 use trainer::model::{FrozenModel, Layout, Model, merge_adapters};
 
 use super::{IS_CAPTURED, LoadedModel, ModelArgs};
-use crate::base_model::{BaseModel, Place};
-use crate::captured::{for_inference, read_graph};
-use crate::capturing::{self, Shape};
 use crate::device::model_for_inference;
-use crate::hub::{is_model_file, on_disk, warn_of_unused_adapter, with_adapter};
-use crate::learned::{self, with_end_tokens};
-use crate::model_folder::ModelFolder;
+use crate::model::base_model::{BaseModel, Place};
+use crate::model::captured::{for_inference, read_graph};
+use crate::model::capturing::{self, Shape};
+use crate::model::folder::ModelFolder;
+use crate::model::hub::{is_model_file, on_disk, warn_of_unused_adapter, with_adapter};
+use crate::model::learned::{self, with_end_tokens};
+use crate::model::start_model::StartModel;
+use crate::model::vocabulary::Vocabulary;
 use crate::peer_files::{load_model, vocabulary};
-use crate::start_model::StartModel;
 use crate::trainer_config::trainer_of;
-use crate::vocabulary::Vocabulary;
 
 /// The file by which `--model` names a model without the adapter that lies beside it.
 const MODEL_CONFIG: &str = "config.json";

@@ -11,7 +11,7 @@ use observer::peer_dir::PeerDir;
 use serde::{Deserialize, Serialize};
 
 use super::{MAX_FILES, SPARE_BYTES, StartFile, StartModel, folder, place, skeleton};
-use crate::hub;
+use crate::model::hub;
 use crate::peer_files::hash_of_file;
 use crate::run_file::RunPlan;
 use crate::trainer_config::FROZEN_KEY;

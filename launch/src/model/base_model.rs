@@ -1,5 +1,5 @@
 //! The published model from which a run's model descends: its name on the Hub, its licence, and the
-//! [files](crate::base_files) that exports pass on.
+//! [files](crate::model::base_files) that exports pass on.
 //!
 //! The table `[model.origin.base]` of a run describes it. Peers keep the files in their folder `base`, and fetch them from
 //! each other by their hashes. No round depends on any of this.
@@ -19,10 +19,10 @@ use serde_json::{Map, Value, json};
 use trainer::checkpoint::gguf::Gguf;
 use trainer::checkpoint::{adapters, is_companion};
 
-use crate::base_files::{CARD, is_legal, is_passed_on};
-use crate::hub;
+use crate::model::base_files::{CARD, is_legal, is_passed_on};
+use crate::model::hub;
+use crate::model::start_model::StartFile;
 use crate::run_file::RunPlan;
-use crate::start_model::StartFile;
 use crate::trainer_config::{FROZEN_KEY, ORIGIN_KEY, PUBLISHED_KEY};
 
 /// The folder of the files in a peer's directory.

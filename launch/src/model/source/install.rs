@@ -1,4 +1,4 @@
-//! Puts the model that a new run starts from into its founder's directory, in one of the forms of [`crate::start_model`].
+//! Puts the model that a new run starts from into its founder's directory, in one of the forms of [`crate::model::start_model`].
 
 use std::path::{Path, PathBuf};
 
@@ -10,12 +10,12 @@ use observer::output::usage;
 use observer::peer_dir::{PeerDir, write_whole};
 
 use super::any::AnyModel;
-use crate::hub;
+use crate::model::hub;
+use crate::model::start_model::{self, Published, StartFile};
+use crate::model::vocabulary::Vocabulary;
 use crate::peer_files::hash_of_file;
 use crate::run_file::RunPlan;
-use crate::start_model::{self, Published, StartFile};
 use crate::trainer_config::PUBLISHED_KEY;
-use crate::vocabulary::Vocabulary;
 
 /// Text that two tokenizers must split into the same tokens to count as equal.
 const SAMPLE: &str = "Hello world, it's 1789 already!\n\n\tnaïve café (don't)";

@@ -12,10 +12,10 @@ use trainer::config::ModelConfig;
 use trainer::model::Layout;
 
 use crate::chat::{CHAT_KEY, TEMPLATE, shared_system, with_system};
+use crate::model::vocabulary::{GENERATION, generation};
 use crate::peer_files::{SETS, dataset};
 use crate::run_file::RunPlan;
 use crate::trainer_config::{ORIGIN_KEY, START_KEY};
-use crate::vocabulary::{GENERATION, generation};
 
 /// The most end tokens that a run adds to those of its vocabulary.
 const MAX_ENDS: usize = 256;
@@ -54,7 +54,7 @@ pub fn store_origin(plan: &RunPlan, predecessor: Option<&PeerDir>, config: &mut 
         (Some(dir), _) => (origin(dir)?, Some(with_end_tokens(dir, &plan.tokenizer)?)),
         (None, Some(path)) => (
             Origin::of_path(path),
-            crate::vocabulary::Vocabulary::of_path(path).known().cloned(),
+            crate::model::vocabulary::Vocabulary::of_path(path).known().cloned(),
         ),
         (None, None) => return Ok(()),
     };
