@@ -8,7 +8,7 @@ use datasets::source::SourceFile;
 use datasets::{Dataset, Manifest, PrepareError, PrepareOptions, Report, manifest_path};
 use observer::output::{describe, usage};
 
-use crate::shelf::Shelf;
+use crate::cache::Shelf;
 
 const SHELF: &str = "prepared";
 const REPORT: &str = "report.json";

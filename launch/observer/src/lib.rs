@@ -16,7 +16,7 @@
 //! - [`peer_dir`]: a peer's directory and settings.
 //! - [`passes`]: its pass for a private run.
 //! - [`carried`]: the points that a successor run carries over.
-//! - [`legacy`]: the state in which a run hands over to a successor.
+//! - [`successor`]: the state in which a run hands over to a successor.
 //! - [`health`]: whether a peer works as it should, and what to do if not.
 //! - `about`: what its run trains, and what a member needs.
 //! - [`amendments`]: the amendments of its run. `repairs`: those of self-repair.
@@ -48,7 +48,6 @@ pub mod events;
 pub mod folders;
 pub mod health;
 pub mod held_out;
-pub mod legacy;
 pub mod libtorch;
 pub mod mounts;
 pub mod names;
@@ -71,5 +70,6 @@ pub mod slots;
 pub mod spinning;
 pub mod standing;
 pub mod stored_state;
+pub mod successor;
 pub mod typed;
 pub mod validators;

@@ -1,4 +1,4 @@
-//! `murmur init`: prints the run file of a [`crate::recipe`].
+//! `murmur init`: prints the run file of a [`crate::init`].
 
 use std::path::PathBuf;
 
@@ -17,12 +17,12 @@ use crate::forecast::needs::{MainMemory, relay_advice};
 use crate::forecast::scaling::Scaling;
 use crate::forecast::text::cost_in_words;
 use crate::forecast::{Expected, Forecast, length_in_words};
+use crate::init::presets::BetterModel;
+use crate::init::{Length, Recipe, SMALLEST_PRESET, TextFacts, Wish};
 use crate::model::captured::must_have_sandbox;
 use crate::model::source::must_read_alike;
 use crate::model::vocabulary::Vocabulary;
 use crate::peer::resources::capacity;
-use crate::recipe::presets::BetterModel;
-use crate::recipe::{Length, Recipe, SMALLEST_PRESET, TextFacts, Wish};
 use crate::run_file::RunPlan;
 
 #[derive(Debug, Args)]

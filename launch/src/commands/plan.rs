@@ -19,7 +19,7 @@ use crate::forecast::scaling::Scaling;
 use crate::forecast::text::{MOST_EPOCHS, estimated_tokens, guessed_cost, is_remote};
 use crate::forecast::validators::{ValidatorForecast, percent};
 use crate::forecast::{Alone, Expected, Forecast, Limit, Line, Machine, length_in_words, time};
-use crate::recipe::presets::BetterModel;
+use crate::init::presets::BetterModel;
 use crate::run_file::{Choices, PlannedSets, RunPlan, Text, Variants, must_describe_a_run};
 
 #[derive(Debug, Args)]

@@ -22,7 +22,7 @@ use super::script::{Kill, ScriptArgs};
 use super::summary::{Caught, Figures, PeerFigures, matches, proven};
 use super::swarm::Swarm;
 use crate::commands::generate::Speaker;
-use crate::peer::ruin::FAR_WORSE;
+use crate::peer::divergence::FAR_WORSE;
 use crate::peer_files::dataset;
 
 /// Number of held-out sequences to evaluate.

@@ -106,7 +106,7 @@ pub fn prepare(args: &SwarmArgs, progress: &Progress) -> Result<Swarm> {
     let genesis = keys.iter().map(founder);
     let mut start = None;
     for dir in &dirs {
-        start = model_source::install_start_model(&plan, dir)?;
+        start = source::install_start_model(&plan, dir)?;
     }
     let config = plan.agree(
         Hash(manifest.root()),

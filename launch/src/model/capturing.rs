@@ -19,7 +19,7 @@ use trainer::checkpoint::{HfConfigError, ImportError, is_captured, is_companion,
 use trainer::config::LoraConfig;
 use trainer::graph::is_operation;
 
-use crate::shelf::Shelf;
+use crate::cache::Shelf;
 
 /// An empty file in the folder of a graph that has passed its trial in bf16.
 const BF16: &str = "trains-in-bf16";

@@ -7,7 +7,7 @@ use observer::sets::SetStatus;
 use trainer::config::{ScheduleConfig, ScheduleShape};
 
 use super::context::RunContext;
-use super::ruin::{Lineage, Trend};
+use super::divergence::{Lineage, Trend};
 
 /// Up to this many passes, repeated text is almost as good as new text (Muennighoff et al., arXiv 2305.16264).
 const USEFUL_PASSES: u64 = 4;
@@ -187,7 +187,7 @@ impl Learning {
 
 #[cfg(test)]
 mod tests {
-    use super::super::ruin::{Measurement, Subject};
+    use super::super::divergence::{Measurement, Subject};
     use super::*;
 
     fn measurement(round: u64, held_out: &[f64], training: Option<f64>) -> Measurement {

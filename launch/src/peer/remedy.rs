@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, watch};
 use toml::Value;
 
 use super::attendance::{is_interactive, is_service};
-use super::ruin::Losses;
+use super::divergence::Losses;
 
 /// The reason of each attempt, and the number by which it divides the learning rate.
 const ATTEMPTS: [(&str, f64); 2] = [(FIRST_ATTEMPT, 2.0), (SECOND_ATTEMPT, 4.0)];

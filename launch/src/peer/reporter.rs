@@ -61,11 +61,11 @@ use self::traffic::Traffic;
 use super::compute::evaluation::{Evaluation, Measured};
 use super::context::RunContext;
 use super::copying;
+use super::divergence::Losses;
 use super::learning::Learning;
 use super::lifecycle::invocation::Invocation;
 use super::lifecycle::phase::Role;
 use super::lifecycle::shared::Shared;
-use super::ruin::Losses;
 use crate::run_file::StepBounds;
 
 pub struct Reporter {

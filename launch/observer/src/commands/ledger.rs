@@ -36,11 +36,11 @@ use self::journal_check::{Mismatch, check_entry, check_first};
 use crate::carried::Carried;
 use crate::end::{after_round, trained_round};
 use crate::folders::private_tempdir;
-use crate::legacy;
 use crate::names::NameColumn;
 use crate::output::{count, print_json, thousands, usage};
 use crate::peer_dir::{DirArg, PeerDir, is_in_use};
 use crate::slots;
+use crate::successor;
 
 #[derive(Debug, Subcommand)]
 pub enum LedgerCommand {
@@ -90,7 +90,7 @@ pub fn run(command: &LedgerCommand) -> Result<()> {
 }
 
 fn verify_predecessor(dir: &PeerDir, earlier: &PeerDir, json: bool) -> Result<()> {
-    legacy::verify(dir, earlier, json, |round| {
+    successor::verify(dir, earlier, json, |round| {
         verify(earlier).with_context(|| format!("in {}", earlier.path().display()))?;
         let state = || state_after(earlier, Some(round));
         earlier.protocol_8().is_none().then(state).transpose()

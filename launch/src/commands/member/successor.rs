@@ -14,9 +14,9 @@ use coordinatorless::types::{Hash, Round};
 use datasets::Vocabulary;
 use observer::carried::{self, Carried};
 use observer::commands::ledger::state_after;
-use observer::legacy::Legacy;
 use observer::output::{Progress, count, quoted, thousands, usage};
 use observer::peer_dir::{PeerDir, is_in_use, write_whole};
+use observer::successor::Legacy;
 use toml::{Table, Value};
 use trainer::optimizer::learning_rate;
 

@@ -38,10 +38,10 @@ use super::evaluation::{Evaluator, Measured};
 use super::turns::Turns;
 use crate::device::fault::{Fault, peer_stops};
 use crate::peer::context::RunContext;
+use crate::peer::divergence::Subject;
 use crate::peer::resources::memory;
 use crate::peer::resources::placed::Placed;
 use crate::peer::round_start::RoundStart;
-use crate::peer::ruin::Subject;
 
 /// The first and the longest pause before the next attempt of an audit that had too little memory. Each pause is twice
 /// as long as the last.

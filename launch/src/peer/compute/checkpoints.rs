@@ -21,7 +21,7 @@ use super::warnings::Warnings;
 use crate::model::folder::ModelFolder;
 use crate::model::learned::{origin, with_end_tokens};
 use crate::peer::context::RunContext;
-use crate::peer::ruin::is_ancestor;
+use crate::peer::divergence::is_ancestor;
 
 /// Which models to keep.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

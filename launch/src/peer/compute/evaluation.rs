@@ -27,9 +27,9 @@ use crate::device::fault::{Fault, catch};
 use crate::model::learned::origin;
 use crate::model::vocabulary::decode_after;
 use crate::peer::context::RunContext;
+use crate::peer::divergence::{Losses, Measurement, Subject, WORSE};
 use crate::peer::resources::capacity::takes_turns;
 use crate::peer::resources::placed::Placed;
-use crate::peer::ruin::{Losses, Measurement, Subject, WORSE};
 
 /// Most held-out sequences in an evaluation.
 const MOST_SEQUENCES: u64 = 200;

@@ -32,7 +32,7 @@ use super::training::{self, Job};
 use super::update_norm::ParameterSample;
 use super::warnings::Warnings;
 use crate::peer::context::RunContext;
-use crate::peer::ruin::{Losses, Subject};
+use crate::peer::divergence::{Losses, Subject};
 use crate::peer_files::{
     ALWAYS_SAVED, FLUSH_INTERVAL, ModelVersion, cache_model, link_model, save_model, save_request, save_version,
 };

@@ -41,10 +41,10 @@ use crate::model::captured::failure_in;
 use crate::peer::context::{RunContext, batch_indices};
 use crate::peer::data::source::CACHE_WITHHELD;
 use crate::peer::data::text::NOT_HELD;
+use crate::peer::divergence::Losses;
 use crate::peer::resources::capacity::kept_accumulators;
 use crate::peer::resources::in_memory::reconcile;
 use crate::peer::resources::placed::Placed;
-use crate::peer::ruin::Losses;
 
 /// While an audit uses the model, the thread looks this often for its turn and for speed tests.
 const POLL: Duration = Duration::from_millis(20);

@@ -20,10 +20,10 @@ use super::tasks::Tasks;
 use crate::device::threads;
 use crate::peer::compute::auditor::Backlog;
 use crate::peer::context::RunContext;
+use crate::peer::divergence::Losses;
 use crate::peer::joining::admission;
 use crate::peer::joining::arrival::Arriving;
 use crate::peer::meet::Meeting;
-use crate::peer::ruin::Losses;
 use crate::peer::{ChangeNode, copying, remedy, waiting};
 
 /// The phases from loading to leaving.

@@ -10,7 +10,7 @@ use super::directory::OpenPeer;
 use super::machine::Machine;
 use super::phase::Role;
 use crate::peer::context::RunContext;
-use crate::peer::ruin::Losses;
+use crate::peer::divergence::Losses;
 
 pub struct Shared<'a> {
     pub peer: &'a OpenPeer,

@@ -26,11 +26,11 @@ use super::verdicts::Verdicts;
 use super::{ending, votes};
 use crate::peer::context::RunContext;
 use crate::peer::copying;
+use crate::peer::divergence::Losses;
 use crate::peer::learning::{Learning, Trouble};
 use crate::peer::lifecycle::directory::OpenPeer;
 use crate::peer::lifecycle::phase::Role;
 use crate::peer::lifecycle::shared::Shared;
-use crate::peer::ruin::Losses;
 
 /// The time that absent voters get to answer before the user hears that this peer waits for them.
 const ANSWER_TIME: Duration = Duration::from_secs(5);

@@ -14,8 +14,8 @@ use observer::place::Place;
 use super::conditions::{Condition, Kind};
 use super::votes;
 use crate::peer::context::RunContext;
+use crate::peer::divergence::Losses;
 use crate::peer::remedy::pause_in_words;
-use crate::peer::ruin::Losses;
 
 /// The advice for the user if too few members are left to end the run.
 pub const ASK_THE_OTHERS: &str = "The others may have ended the run already. Ask one of them to start its peer again (murmur join) while this one runs.";

@@ -26,8 +26,8 @@ use super::setup::Setup;
 use super::{ready, withdrawal};
 use crate::peer::compute::auditor::Earlier;
 use crate::peer::compute::model::Request;
+use crate::peer::divergence::{LASTING_ROUNDS, Lineage, Losses, Measurement, Verdict, WORSE, is_ancestor};
 use crate::peer::remedy::{pause, remedy, restored_by};
-use crate::peer::ruin::{LASTING_ROUNDS, Lineage, Losses, Measurement, Verdict, WORSE, is_ancestor};
 
 /// After a look at a model, this peer rests this many times as long as a measurement takes. False alarms cost 3% at most.
 const REST: u32 = 33;
