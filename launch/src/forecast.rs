@@ -13,7 +13,6 @@
 pub mod advice;
 pub mod alone;
 pub mod card;
-pub mod duration;
 mod efficiency;
 pub mod ends;
 pub mod expected;
@@ -36,12 +35,11 @@ use coordinatorless::chain::slices::SUMMERS;
 use coordinatorless::chain::weights::MAX_VOTERS;
 use coordinatorless::config::RunConfig;
 use coordinatorless::protocol::longest_round_secs;
-use observer::output::count;
+use observer::output::{count, time};
 use serde::Serialize;
 use trainer::codec::reference::heavy_tailed;
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, Codec, Slices};
 
-pub use self::duration::time;
 use self::efficiency::{RunShape, evenness, likely_range, sum_noise};
 pub use self::expected::{Expected, Machine};
 pub use self::line::Line;

@@ -12,7 +12,7 @@ mod validators;
 mod wish;
 
 use anyhow::Result;
-use observer::output::{count, thousands, usage};
+use observer::output::{count, thousands, time, usage};
 use trainer::config::{OptimizerKind, Precision, ScheduleShape};
 
 use self::subject::{Subject, TUNING_EPOCHS};
@@ -23,7 +23,7 @@ use crate::device::threads;
 use crate::forecast::card::{Card, Cards, HOME_MEMORY};
 use crate::forecast::rounds::{Rounds, SHORT_RUN, Sizing, TOKENS_PER_PARAMETER};
 use crate::forecast::text::SURVEYED;
-use crate::forecast::{DAY, Forecast, Machine, needed_verdict_rounds, time};
+use crate::forecast::{DAY, Forecast, Machine, needed_verdict_rounds};
 use crate::model::capturing;
 use crate::run_file::{
     AMPLE_VESTING, LARGE_MODEL, LONG_VERDICT_ROUNDS, REPLAY_ROUNDS, RunPlan, Variants, choose, memory_of, two_digits,

@@ -185,7 +185,6 @@ const LAYERS: &[(&str, &[&str])] = &[
             "model::gguf",
             "model::folder",
             "model::source",
-            "forecast::duration",
             "forecast::card",
             "peer",
             "forecast",

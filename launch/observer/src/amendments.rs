@@ -10,8 +10,7 @@ use coordinatorless::types::{Hash, PeerId};
 use serde::{Deserialize, Serialize};
 
 use crate::awaited::{AwaitedMember, ballots_in_words};
-use crate::health::time;
-use crate::output::{quoted, usage};
+use crate::output::{quoted, time, usage};
 use crate::peer_dir::{read_whole, write_whole};
 
 const FILE: &str = "amendments.json";

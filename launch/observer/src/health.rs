@@ -8,7 +8,7 @@ use coordinatorless::net::DialError;
 use coordinatorless::notice::Missed;
 use serde::{Deserialize, Serialize};
 
-use crate::output::{Bytes, count};
+use crate::output::{Bytes, count, time};
 use crate::peer_dir::{PeerDir, free_disk};
 
 /// A peer that has heard no other member for this many seconds counts as alone. The other members count a silent peer as gone after 3.5 seconds.
@@ -279,16 +279,6 @@ pub fn explain_missed(reason: Option<&Reason>, others: bool) -> String {
         Some(Reason::Missed(Missed::NoWork)) => "this peer had no work; it is still catching up or waits to be admitted".to_owned(),
         Some(Reason::Missed(Missed::Failed)) => "training failed; the log says why".to_owned(),
         None => "no contribution was ready when the round ended".to_owned(),
-    }
-}
-
-/// Returns a duration in words, such as `14 minutes`.
-pub fn time(secs: f64) -> String {
-    let secs = secs as u64;
-    match secs {
-        0..120 => count(secs, "second"),
-        120..7200 => count(secs / 60, "minute"),
-        _ => count(secs / 3600, "hour"),
     }
 }
 

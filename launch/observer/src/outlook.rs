@@ -6,8 +6,7 @@ use coordinatorless::config::RunConfig;
 use coordinatorless::types::PeerId;
 use serde::{Deserialize, Serialize};
 
-use crate::health::time;
-use crate::output::{count, thousands};
+use crate::output::{count, thousands, time};
 use crate::peer_dir::json_file;
 use crate::place::Place;
 use crate::standing::Standing;

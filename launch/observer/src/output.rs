@@ -15,4 +15,4 @@ pub use self::log::DEFAULT_LOG;
 pub use self::logins::without_logins;
 pub use self::process::{exit, exit_without_reader, run};
 pub use self::terminal::{Progress, complain, is_screen, print_json, quoted};
-pub use self::units::{Bytes, count, thousands};
+pub use self::units::{Bytes, count, thousands, time};

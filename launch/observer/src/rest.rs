@@ -7,8 +7,7 @@ use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
 use crate::allowance::{LocalTime, Period, TrafficLimit, clock, clock_in_words};
-use crate::health::time;
-use crate::output::Bytes;
+use crate::output::{Bytes, time};
 use crate::peer_dir::{OwnSettings, read_whole, write_whole};
 
 /// The end of the requested rest, in Unix seconds.

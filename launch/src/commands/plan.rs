@@ -7,7 +7,7 @@ use anyhow::Result;
 use clap::Args;
 use coordinatorless::chain::members::MAX_MEMBERS;
 use observer::allowance::TrafficLimit;
-use observer::output::{Bytes, Progress, count, print_json, thousands, usage};
+use observer::output::{Bytes, Progress, count, print_json, thousands, time, usage};
 use serde::Serialize;
 
 use crate::forecast::advice::{Advice, Adviser};
@@ -18,7 +18,7 @@ use crate::forecast::needs::{MainMemory, relay_advice};
 use crate::forecast::scaling::Scaling;
 use crate::forecast::text::{MOST_EPOCHS, estimated_tokens, guessed_cost, is_remote};
 use crate::forecast::validators::{ValidatorForecast, percent};
-use crate::forecast::{Alone, Expected, Forecast, Limit, Line, Machine, length_in_words, time};
+use crate::forecast::{Alone, Expected, Forecast, Limit, Line, Machine, length_in_words};
 use crate::init::presets::BetterModel;
 use crate::run_file::{Choices, PlannedSets, RunPlan, Text, Variants, must_describe_a_run};
 

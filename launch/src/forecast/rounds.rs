@@ -7,12 +7,12 @@
 
 use anyhow::{Context, Result};
 use coordinatorless::chain::members::MAX_MEMBERS;
-use observer::output::count;
+use observer::output::{count, time};
 
+use super::Machine;
 pub use super::efficiency::TOKENS_PER_PARAMETER;
 use super::efficiency::{RunShape, USEFUL_STEPS, evenness};
 use super::ways::{SLICES_FROM, Way};
-use super::{Machine, time};
 use crate::run_file::scale::EXCHANGE_SHARE;
 use crate::run_file::{LARGE_MODEL, RunPlan, choose};
 

@@ -323,7 +323,7 @@ fn one_computer_needs_fewer_tokens_for_the_loss_of_a_team() {
     assert!((shortest..longest).contains(&(many.days_alone.unwrap() / many.token_factor.unwrap())));
     assert_eq!(
         [[3.0, 12.0], [1.0, 3.0]].map(range_of_days),
-        ["3.0 to 12 days", "24 hours to 3.0 days"]
+        ["3 to 12 days", "24 hours to 3 days"]
     );
 }
 

@@ -6,12 +6,11 @@ pub use datasets::intake::SURVEYED;
 use datasets::intake::{Cost, MARGIN, SMALL_BYTES};
 use datasets::manifest::token_bytes;
 use datasets::{Manifest, PrepareOptions, Survey};
-use observer::output::Bytes;
+use observer::output::{Bytes, time};
 use observer::peer_dir::OwnSettings;
 
 use super::line::Line;
 use super::text_traffic::file_bytes_per_token;
-use super::time;
 use crate::prepared_ahead::Prepared;
 use crate::run_file::{PlannedText, RunPlan, is_on_hub};
 

@@ -7,12 +7,11 @@ mod growth;
 use anyhow::Result;
 use coordinatorless::chain::slices::SUMMERS;
 use coordinatorless::config::RunConfig;
-use observer::output::{Bytes, count, thousands};
+use observer::output::{Bytes, count, thousands, time};
 use observer::validators::{FEWEST_SAFE, tolerance};
 use serde::Serialize;
 
 pub(super) use self::growth::Growth;
-use super::duration::time;
 use super::expected::Machine;
 use super::line::Line;
 use crate::peer::resources::capacity::disk_with;

@@ -1,11 +1,12 @@
 //! Finds the tokens with which a run takes the founder's days, by the forecast that `murmur plan` prints.
 
 use anyhow::Result;
+use observer::output::time;
 use tracing::subscriber::{NoSubscriber, with_default};
 
 use super::{Length, Recipe};
 use crate::forecast::text::MOST_EPOCHS;
-use crate::forecast::{DAY, Forecast, time};
+use crate::forecast::{DAY, Forecast};
 
 /// The range of `--tokens`.
 const TOKENS: (u64, u64) = (1000, 1 << 50);

@@ -1,7 +1,7 @@
 //! Refuses a recipe that cannot work, and finds the nearest ones that can.
 
 use anyhow::Result;
-use observer::output::{Bytes, count, thousands, usage};
+use observer::output::{Bytes, count, thousands, time, usage};
 use trainer::config::ModelConfig;
 
 use super::size::MOST_MEMORY;
@@ -9,7 +9,7 @@ use super::subject::Subject;
 use super::{Length, Recipe, Wish};
 use crate::forecast::card::{Card, CardMemory};
 use crate::forecast::text::{MOST_EPOCHS, SURVEYED};
-use crate::forecast::{DAY, Expected, Line, ends, time};
+use crate::forecast::{DAY, Expected, Line, ends};
 use crate::run_file::two_digits;
 
 const GIGABYTE: u64 = 1_000_000_000;

@@ -2,7 +2,7 @@
 //! for one who does. Each preset gets the recipe that `murmur init --days` would write.
 
 use anyhow::Result;
-use observer::output::{Bytes, count, thousands};
+use observer::output::{Bytes, count, thousands, time};
 use serde::Serialize;
 
 use super::subject::Subject;
@@ -11,7 +11,7 @@ use crate::forecast::card::{Card, CardMemory, Cards};
 use crate::forecast::rounds::TOKENS_PER_PARAMETER;
 use crate::forecast::sizes::{self, Preset};
 use crate::forecast::text::SURVEYED;
-use crate::forecast::{DAY, Expected, Forecast, time};
+use crate::forecast::{DAY, Expected, Forecast};
 use crate::run_file::{RunPlan, two_digits};
 
 /// A smaller model is cheaper to join and to use, so it wins unless its estimated loss is higher by this much.

@@ -1,10 +1,10 @@
 //! The settings of a recipe with validators.
 
-use observer::output::count;
+use observer::output::{count, time};
 
 use super::Recipe;
+use crate::forecast::opened_bytes;
 use crate::forecast::rounds::GOOD_SHARE;
-use crate::forecast::{opened_bytes, time};
 use crate::run_file::{LONG_VERDICT_ROUNDS, choose, vesting_with_validators};
 
 impl Recipe {

@@ -2,13 +2,12 @@
 
 use coordinatorless::config::RunConfig;
 use observer::events::{self, Event};
-use observer::output::count;
+use observer::output::{count, time};
 use observer::peer_dir::PeerDir;
 use observer::validators::audit_steps;
 
 use crate::device::devices;
 use crate::forecast::card::Card;
-use crate::forecast::duration::time;
 use crate::model::start_model::workload_of;
 
 /// The speed is that of the fastest of so many last rounds.
@@ -70,6 +69,6 @@ mod tests {
         let just_enough = config.data.batch_tokens() as f64 / 10.0;
         assert_eq!(lack(&config, 1.01 * just_enough), None);
         let text = lack(&config, just_enough / 3.0).unwrap();
-        assert!(text.contains("10 steps") && text.contains("about 5.0 min"), "{text}");
+        assert!(text.contains("10 steps") && text.contains("about 5 minutes"), "{text}");
     }
 }

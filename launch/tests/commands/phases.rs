@@ -46,7 +46,7 @@ fn answers(phase: PeerPhase, has_worked: bool, publishes: bool) -> String {
         fs::write(dir.join("run.toml"), "").unwrap();
     }
     if phase == PeerPhase::Resting {
-        fs::write(dir.join("rest.json"), (now() + 9.9 * 3600.0).to_string()).unwrap();
+        fs::write(dir.join("rest.json"), (now() + 12.2 * 3600.0).to_string()).unwrap();
     }
     if has_worked {
         write_status(&dir, phase);

@@ -5,6 +5,8 @@
 //! can sum round a ring (`ddp`, `diloco`), it receives only `2 (N - 1) / N` times the bytes of one contribution.
 //! Computing and receiving do not overlap.
 
+use observer::output::time;
+
 use std::fmt::Write as _;
 
 use super::attack::Attack;
@@ -102,7 +104,7 @@ impl<'a> Report<'a> {
         let outcome = best.first();
         let deviation = best.deviation().filter(|deviation| deviation.is_finite());
         let last = outcome.points.last();
-        let [slow, middle, fast] = LINKS.map(|mbit| duration(self.seconds(outcome, mbit)));
+        let [slow, middle, fast] = LINKS.map(|mbit| time(self.seconds(outcome, mbit)));
         format!(
             "| {} | {} | {:.4} | {} | {:.2} | {} | {}{} | {} | {slow} / {middle} / {fast} |",
             outcome.task.arm,
@@ -205,13 +207,5 @@ fn against(loss: f64, other: f64) -> String {
     match loss.is_finite() && other.is_finite() {
         true => format!("{:+.1}%", 100.0 * (loss / other - 1.0)),
         false => "–".to_owned(),
-    }
-}
-
-fn duration(seconds: f64) -> String {
-    match seconds {
-        s if s < 100.0 => format!("{s:.0} s"),
-        s if s < 6000.0 => format!("{:.0} min", s / 60.0),
-        s => format!("{:.1} h", s / 3600.0),
     }
 }

@@ -15,8 +15,7 @@ use coordinatorless::types::Round;
 use serde_json::json;
 
 use super::ledger::state_after;
-use crate::health::time;
-use crate::output::{count, print_json, quoted, usage};
+use crate::output::{count, print_json, quoted, time, usage};
 use crate::peer_dir::{DirArg, OwnSettings, PeerDir};
 use crate::peer_view::PeerView;
 use crate::slots;

@@ -13,8 +13,8 @@ use coordinatorless::internal::Validators;
 use coordinatorless::store::Store;
 
 use crate::events::{Diagnosed, Status, StatusFile, now};
-use crate::health::{Cause, Diagnosis, time};
-use crate::output::{Progress, quoted, usage};
+use crate::health::{Cause, Diagnosis};
+use crate::output::{Progress, quoted, time, usage};
 use crate::peer_dir::{DirArg, PeerDir};
 use crate::peer_view::PeerView;
 use crate::phase::{PeerPhase, publish};

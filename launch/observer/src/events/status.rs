@@ -8,7 +8,8 @@ use coordinatorless::notice::printable;
 use coordinatorless::types::{Hash, PeerId, RunId};
 use serde::{Deserialize, Serialize};
 
-use crate::health::{Diagnosis, Health, State, disk_health, time};
+use crate::health::{Diagnosis, Health, State, disk_health};
+use crate::output::time;
 use crate::peer_dir::{PeerDir, is_in_use, last_holder, read_whole, write_whole};
 
 const STATUS: &str = "status.json";

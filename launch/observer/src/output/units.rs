@@ -75,9 +75,41 @@ pub fn thousands(number: impl Into<u128>) -> String {
     text
 }
 
+/// Returns a duration in the unit that suits it, with one decimal below ten: `14 minutes`, `2.5 hours`.
+pub fn time(secs: f64) -> String {
+    let (value, unit) = match secs {
+        ..120.0 => (secs.max(0.0), "second"),
+        ..7200.0 => (secs / 60.0, "minute"),
+        ..172_800.0 => (secs / 3600.0, "hour"),
+        _ => (secs / 86_400.0, "day"),
+    };
+    let tenths = (10.0 * value).round() / 10.0;
+    if tenths < 10.0 && tenths.fract() != 0.0 {
+        format!("{tenths} {unit}s")
+    } else {
+        count(value.round() as u64, unit)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_duration_is_told_in_the_unit_that_suits_it() {
+        for (secs, words) in [
+            (-3.0, "0 seconds"),
+            (0.26, "0.3 seconds"),
+            (1.0, "1 second"),
+            (9.97, "10 seconds"),
+            (90.4, "90 seconds"),
+            (300.0, "5 minutes"),
+            (9.9 * 3600.0, "9.9 hours"),
+            (1234.0 * 86_400.0, "1,234 days"),
+        ] {
+            assert_eq!(time(secs), words);
+        }
+    }
 
     #[test]
     fn amounts_are_read_as_people_write_them() {

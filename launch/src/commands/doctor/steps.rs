@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use gradient_verify::verdict::distance;
-use observer::output::{Bytes, count, thousands};
+use observer::output::{Bytes, count, thousands, time};
 use serde::Serialize;
 use tch::Device;
 use trainer::codec::Codec;
@@ -16,7 +16,6 @@ use super::check::{Check, State};
 use super::subject::Subject;
 use crate::device::fault::{Fault, catch};
 use crate::forecast::card::Card;
-use crate::forecast::time;
 use crate::forecast::trial::{Trained, Trial};
 use crate::peer::resources::ladder::{Ladder, Room};
 use crate::run_file::{codec_of, two_digits};

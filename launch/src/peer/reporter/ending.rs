@@ -6,8 +6,8 @@ use coordinatorless::chain::ending::Phase;
 use coordinatorless::config::RunConfig;
 use coordinatorless::node::NodeStatus;
 use coordinatorless::types::PeerId;
-use observer::health::{Cause, time};
-use observer::output::quoted;
+use observer::health::Cause;
+use observer::output::{quoted, time};
 use observer::peer_dir::PeerDir;
 use observer::place::Place;
 

@@ -6,7 +6,8 @@ use std::time::Instant;
 use coordinatorless::config::TimingConfig;
 use coordinatorless::node::NodeStatus;
 use coordinatorless::types::{Hash, Round};
-use observer::health::{Cause, time};
+use observer::health::Cause;
+use observer::output::time;
 
 use super::conditions::{Condition, Kind};
 
@@ -153,7 +154,7 @@ mod tests {
         let halted = after(130, |_| signs(1, (0, 0), 2.0 / 3.0));
         assert_eq!(halted.cause, Cause::Stalled);
         assert!(
-            halted.text.contains("for 2 minutes") && halted.text.contains("67%"),
+            halted.text.contains("for 2.2 minutes") && halted.text.contains("67%"),
             "{halted:?}"
         );
         let stuck = |_| signs(1, (0, 0), 1.0);

@@ -14,6 +14,7 @@ use crate::amendments::OpenAmendment;
 use crate::events::{MemberStatus, Status};
 use crate::health::State;
 use crate::names::{self, NameColumn};
+use crate::output::time;
 use crate::peer_view::{Activity, PeerView};
 
 /// Number of members that the keys PageUp and PageDown scroll.
@@ -190,10 +191,10 @@ fn heights(height: usize, members: usize) -> [usize; 3] {
 
 fn draw_events(frame: &mut Frame<'_>, area: Rect, peer: &PeerState, now: f64) {
     /// Width of the column with the age of an event.
-    const AGE: usize = 9;
+    const AGE: usize = 13;
     let mut lines = Vec::new();
     for (t, text) in &peer.news {
-        let mut age = age(now - t);
+        let mut age = time(now - t);
         for part in wrap(text, usize::from(area.width).saturating_sub(AGE)) {
             lines.push(Line::from(format!("{age:<AGE$}{part}")));
             age.clear();
@@ -240,7 +241,7 @@ fn health(peer: &PeerView, now: f64) -> (String, bool) {
         ),
         None if peer.is_live => ("This peer has just started.".to_owned(), false),
         None => {
-            let age = age(now - status.updated);
+            let age = time(now - status.updated);
             let text = format!(
                 "This peer has stopped. You see its last state, which is {age} old. To continue, start it with the same --dir."
             );
@@ -371,17 +372,6 @@ fn short(mut number: f64) -> String {
     }
 }
 
-/// Returns a time span in its largest unit, such as `3 min`.
-fn age(secs: f64) -> String {
-    let secs = secs as u64;
-    match secs {
-        0..60 => format!("{secs} s"),
-        60..3600 => format!("{} min", secs / 60),
-        3600..172_800 => format!("{} h", secs / 3600),
-        _ => format!("{} days", secs / 86_400),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use coordinatorless::types::{Hash, PeerId, RunId};
@@ -507,7 +497,10 @@ mod tests {
                     "silent",
                 ],
             );
-            shows(&screen, &["Events", "3 min    0202020202 became a member in round 4"]);
+            shows(
+                &screen,
+                &["Events", "3.3 minutes  0202020202 became a member in round 4"],
+            );
         }
     }
 
@@ -590,7 +583,7 @@ mod tests {
         peer.view.is_live = false;
         shows(
             &screen(&peer, 80, 24),
-            &["stopped", "This peer has stopped.", "3 min old", "round 12"],
+            &["stopped", "This peer has stopped.", "3.3 minutes old", "round 12"],
         );
         let end =
             r#"{"round": 14, "trained_round": 12, "tokens": 9, "points": 5, "unproven_points": 0, "contested": false}"#;
