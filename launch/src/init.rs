@@ -127,7 +127,7 @@ impl Recipe {
     /// # Errors
     /// It does not pass their checks (exit code 2).
     pub fn read_back(&self) -> Result<(Variants, RunPlan)> {
-        Variants::parse(self.to_run_file(), &[], ".".as_ref())
+        Variants::parse(&self.to_run_file(), &[], ".".as_ref())
     }
 
     fn memory_on_cpu(&self) -> u64 {

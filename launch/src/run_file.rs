@@ -1,8 +1,8 @@
 //! Turns RUN.toml, which a person writes to create a run, into the [`RunConfig`] that all peers share.
 //!
-//! Nearly every setting has a default. The module `chooser` has those that follow from other settings, such as
-//! `timing.collect_secs`. `--set key=value` overrides any setting. All relations between settings are
-//! checked here, before anything is written.
+//! That takes three steps. `parsed` reads the file and its `--set key=value` options into the struct of `settings`. `loaded`
+//! opens the model and the tokenizer. `chooser` then fits the settings that the file leaves open, such as
+//! `timing.collect_secs`. All relations between settings are checked here, before anything is written.
 
 mod batch;
 mod bounds;
@@ -14,8 +14,10 @@ mod fine_tuning;
 mod inherited;
 mod kind;
 mod kind_settings;
+mod loaded;
 mod memory;
 mod model;
+mod parsed;
 #[cfg(test)]
 mod pinned;
 #[cfg(test)]
@@ -23,6 +25,7 @@ mod reference;
 pub(crate) mod scale;
 mod seed;
 mod sets;
+mod settings;
 mod stewards;
 mod stored;
 mod stream;
@@ -47,7 +50,7 @@ use coordinatorless::internal::sample_size;
 use coordinatorless::types::{Hash, MAX_STEPS};
 use datasets::{PrepareOptions, Reading, Vocabulary};
 use observer::output::{Bytes, thousands, usage};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use toml::{Table, Value};
 use trainer::architecture::Architecture;
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, accumulator_zero_root};
@@ -58,31 +61,31 @@ use trainer::sketch::SKETCH_VALUES;
 pub(crate) use self::batch::Workload;
 pub use self::bounds::StepBounds;
 pub(crate) use self::bounds::audit_bounds;
+use self::choices::differing;
 pub(crate) use self::choices::{Choices, choose};
-use self::choices::{Source, differing};
 pub(crate) use self::chooser::{AMPLE_VESTING, LONG_VERDICT_ROUNDS, REPLAY_ROUNDS, replay_rounds};
 pub(crate) use self::fine_tuning::{FineTuning, two_digits};
 pub(crate) use self::inherited::Inherited;
 pub(crate) use self::kind::vesting_with_validators;
-use self::kind_settings::Kind;
 pub(crate) use self::kind_settings::KindOptions;
+use self::loaded::RunModel;
 pub(crate) use self::memory::memory_for_audits;
 pub use self::memory::memory_of;
 pub(crate) use self::memory::within_main_memory;
 pub use self::model::vocabulary;
 pub(crate) use self::model::{QWEN_TOKENIZER_FORCED, forces_other_tokenizer};
-use self::model::{model_of, start_of, vocabulary_of_model};
+use self::parsed::RunFile;
 pub(crate) use self::sets::whole_weights;
 pub use self::sets::{PlannedSet, PlannedSets};
+pub(crate) use self::settings::{default_first_bytes, default_held_out};
 use self::stewards::Stewards;
-pub(crate) use self::stream::{PlannedText, default_first_bytes, is_on_hub, share_of};
-use self::table::{DEMO, lay_over, path_in, take_end, take_scale};
+pub(crate) use self::stream::{PlannedText, is_on_hub, share_of};
+use self::table::{DEMO, Given, path_in};
 use self::validators::Validated;
 pub(crate) use self::variants::Variants;
 pub(crate) use self::written::typed_separator;
 pub(crate) use self::written::typed_value;
-use crate::model::capturing;
-use crate::trainer_config::{SEED_KEY, START_KEY, plain, planned_trainer_of, seed_of, stored_tables};
+use crate::trainer_config::{SEED_KEY, START_KEY, planned_trainer_of, seed_of, stored_tables};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Text {
@@ -152,66 +155,13 @@ pub struct RunPlan {
 }
 
 /// Tables of the run file that [`RunConfig`] takes unchanged.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Shared {
     pub timing: coordinatorless::config::TimingConfig,
     pub membership: coordinatorless::config::MembershipConfig,
     pub verification: coordinatorless::config::VerificationConfig,
     pub rewards: coordinatorless::config::RewardConfig,
     pub storage: coordinatorless::config::StorageConfig,
-}
-
-/// The contents of RUN.toml, before defaults and checks.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RunFile {
-    #[serde(default = "default_name")]
-    name: String,
-    #[serde(default = "default_text")]
-    text: Vec<String>,
-    tokenizer: Option<String>,
-    #[serde(default = "default_held_out")]
-    held_out_permille: u32,
-    column: Option<String>,
-    separator: Option<String>,
-    #[serde(default)]
-    mirrors: Vec<String>,
-    #[serde(default)]
-    stream: bool,
-    #[serde(default = "stream::default_first_bytes")]
-    stream_first_bytes: Bytes,
-    stream_block_bytes: Option<Bytes>,
-    #[serde(default = "model::default_model")]
-    model: Value,
-    #[serde(default)]
-    training: TrainingConfig,
-    #[serde(default)]
-    timing: Table,
-    #[serde(default)]
-    membership: Table,
-    #[serde(default)]
-    verification: Table,
-    #[serde(default)]
-    rewards: Table,
-    #[serde(default)]
-    storage: Table,
-    #[serde(default)]
-    economics: Assumptions,
-    #[serde(default)]
-    plan: Table,
-}
-
-fn default_name() -> String {
-    "murmur".to_owned()
-}
-
-fn default_text() -> Vec<String> {
-    vec![DEMO.to_owned()]
-}
-
-pub(crate) fn default_held_out() -> u32 {
-    20
 }
 
 /// The run file of `murmur demo`.
@@ -287,52 +237,9 @@ impl RunPlan {
         options: KindOptions,
         inherited: Option<&Inherited>,
     ) -> Result<Self> {
-        let mut table = written::table(text)?;
-        written::make_plain(&mut table, text);
-        for set in sets {
-            lay_over(&mut table, set, folder)?;
-            written::make_plain(&mut table, &format!("{text} {}", sets.join(" ")));
-        }
-        if let Some(text) = table.get_mut("text").filter(|text| text.is_str()) {
-            *text = Value::Array(vec![text.clone()]);
-        }
-        kind_settings::must_leave_rules_alone(&table)?;
-        seed::apply_to_weights(&mut table);
-        let mut choices = Choices::default();
-        choices.read(&table, Source::Given, "The run file or --set names it.");
-        let kind = Kind::take(&mut table, options, inherited.map(|inherited| &inherited.steering))?;
-        if let Some(inherited) = inherited {
-            inherited.fill_in(&mut table, folder, kind)?;
-            choices.read(&table, Source::Inherited, "The predecessor has it.");
-        }
-        let stewards = Stewards::take(&mut table, inherited.map_or(&[], |inherited| &inherited.members))?;
-        let seed = seed::take(&mut table)?;
-        let end = take_end(&mut table)?;
-        let further = PlannedSets::take(&mut table, text, folder)?;
-        let scale = take_scale(&mut table)?;
-        let file: RunFile = Value::Table(table).try_into().map_err(|error| usage(plain(&error)))?;
-        let plan = Self::from_file(file, choices, scale, folder, kind, inherited)?;
-        if seed.is_some() && kind.is_open {
-            return Err(usage(
-                "seed: in an open run, a stranger could be paid for results that it has kept from another run with this seed. Leave out `seed`, or seed only the weights with training.init_seed",
-            ));
-        }
-        further.draft(plan.draft()?)?;
-        let mut plan = Self {
-            seed,
-            end,
-            is_open: kind.is_open,
-            is_private: kind.is_private,
-            validated: kind.validated,
-            stewards,
-            further,
-            ..plan
-        };
-        if plan.has_validators() {
-            plan.choose_for_validators();
-        }
-        plan.must_suit_kind()?;
-        Ok(plan)
+        let file = RunFile::parse(Given::read(text, folder)?.with(sets)?, options, inherited)?;
+        let model = RunModel::load(&file, inherited)?;
+        Self::choose(file, model, inherited.map(|inherited| inherited.predecessor))
     }
 
     /// Adds the stewards of `--steward` to those of the run file. They replace those of a predecessor.
@@ -359,101 +266,61 @@ impl RunPlan {
         }
     }
 
-    fn from_file(
-        mut file: RunFile,
-        choices: Choices,
-        scale: ScaleConfig,
-        folder: &Path,
-        kind: Kind,
-        inherited: Option<&Inherited>,
-    ) -> Result<Self> {
-        let named = start_of(&file.model, folder)?;
-        let original = named
-            .clone()
-            .filter(|path| capturing::is_needed(path, file.training.lora.is_some()));
-        let from = match &original {
-            Some(path) => Some(captured::capture(path, &mut file.training)?),
-            None => named,
-        };
-        let graph = match inherited {
-            Some(inherited) => inherited.graph.clone(),
-            None => captured::graph_in(from.as_deref(), &file.model)?,
-        };
-        let outline = graph.as_deref().map(Graph::outline);
-        let tokenizer = match (inherited, &file.tokenizer, &from, outline) {
-            (Some(inherited), ..) => inherited.tokenizer.clone(),
-            (None, Some(name), ..) => vocabulary(name, folder, "tokenizer")?,
-            (None, None, Some(from), Some(outline)) if !from.join("tokenizer.json").exists() => {
-                captured::default_vocabulary(outline)?
-            }
-            (None, None, Some(from), _) => vocabulary_of_model(from)?,
-            (None, None, None, _) => Vocabulary::bytes(),
-        };
-        let tokenizer = model::within_model(tokenizer, from.as_deref(), outline);
-        let tokenizer = model::as_prepared(tokenizer, &file.text, folder, from.as_deref());
-        let model = match outline {
-            Some(outline) => captured::shape_of(outline, &tokenizer)?,
-            None => model_of(file.model, &tokenizer, file.training.seq_len, from.as_deref())?,
-        };
-        model::warn_of_forced_tokenizer(&model, &tokenizer);
-        let adapters = captured::adapters(&file.training, graph.as_deref());
-        let fine_tuning = from.as_deref().and_then(|from| FineTuning::of(from, adapters));
-        if !(1..=500).contains(&file.held_out_permille) {
-            let found = file.held_out_permille;
-            return Err(usage(format!(
-                "held_out_permille = {found}: 1 to 500; 20 keeps 2% of the text for evaluation"
-            )));
+    /// Chooses the settings that a run file leaves open, and checks them all.
+    fn choose(file: RunFile, model: RunModel, predecessor: Option<Predecessor>) -> Result<Self> {
+        let (settings, kind) = (file.settings, file.kind);
+        let mut training = settings.training;
+        if model.original.is_some() {
+            // The captured graph has the adapters.
+            training.lora = None;
         }
-        if let Some(wrong) = file.economics.out_of_bounds() {
-            return Err(usage(wrong));
-        }
+        let mut verification = settings.verification;
         // Murmur sets this hash itself, once it knows whether the run has audits.
-        file.verification.remove("accumulator_zero");
-        let tables = [
-            ("timing", file.timing),
-            ("membership", file.membership),
-            ("verification", file.verification),
-            ("rewards", file.rewards),
-            ("storage", file.storage),
-        ];
-        let tables = Table::from_iter(tables.map(|(name, table)| (name.to_owned(), Value::Table(table))));
+        verification.accumulator_zero = VerificationConfig::default().accumulator_zero;
         let mut plan = Self {
-            shared: tables.try_into().map_err(|error| usage(plain(&error)))?,
-            seed: None,
-            name: file.name,
-            text: text_of(file.text, folder)?,
-            tokenizer,
-            mirrors: file.mirrors,
-            streams: file.stream,
-            stream_first_bytes: file.stream_first_bytes.0,
-            stream_block_bytes: file.stream_block_bytes,
-            held_out_permille: file.held_out_permille,
+            name: settings.name,
+            text: text_of(&settings.text, &file.folder),
+            tokenizer: model.tokenizer,
+            mirrors: settings.mirrors,
+            streams: settings.stream,
+            stream_first_bytes: settings.stream_first_bytes.0,
+            stream_block_bytes: settings.stream_block_bytes,
+            held_out_permille: settings.held_out_permille,
             reading: Reading {
-                column: file.column,
-                separator: file.separator.map_or(Reading::default().separator, Into::into),
+                column: settings.column,
+                separator: settings.separator.map_or(Reading::default().separator, Into::into),
             },
-            model,
-            graph,
-            from,
-            original,
-            fine_tuning,
-            training: file.training,
+            model: model.shape,
+            graph: model.graph,
+            from: model.from,
+            original: model.original,
+            fine_tuning: model.fine_tuning,
+            seed: settings.seed,
+            training,
             is_private: false,
             is_open: false,
-            choices,
-            expected: file.plan,
-            scale,
-            end: None,
-            predecessor: inherited.map(|inherited| inherited.predecessor),
+            choices: file.choices,
+            expected: settings.plan,
+            scale: settings.scale,
+            end: settings.end,
+            predecessor,
             stewards: Stewards::default(),
             validated: None,
-            further: PlannedSets::default(),
-            assumed: file.economics,
+            further: settings.data.starting_from(&file.folder),
+            assumed: settings.economics,
+            shared: Shared {
+                timing: settings.timing,
+                membership: settings.membership,
+                verification,
+                rewards: settings.rewards,
+                storage: settings.storage,
+            },
         };
         plan.choose_settings(kind.validated.is_some())?;
-        // Checks that every setting is within its bounds.
-        plan.draft()?;
-        Ok(plan)
+        // The bounds are checked before the run gets its kind, so that no message blames the kind for them.
+        plan.drafted_mix()?;
+        plan.stewards = file.stewards;
+        plan.with_kind(kind)
     }
 
     pub fn architecture(&self) -> Architecture {
@@ -719,7 +586,6 @@ impl RunPlan {
 pub(crate) fn audited_leaves(
     model: &Architecture,
     training: &TrainingConfig,
-
     verdict_rounds: u64,
 ) -> Result<Option<usize>> {
     let has_leaves = matches!(codec_of(model, training)?, AnyCodec::Sparse(codec) if codec.chunk() == ACCUMULATOR_LEAF);
@@ -752,13 +618,10 @@ fn integer(value: u64) -> Value {
     Value::Integer(i64::try_from(value).unwrap_or(i64::MAX))
 }
 
-fn text_of(text: Vec<String>, folder: &Path) -> Result<Text> {
-    match text.as_slice() {
-        [] => Err(usage(
-            "text = []: name at least one file or folder, or \"demo\" for Shakespeare's plays",
-        )),
-        [demo] if demo == DEMO => Ok(Text::Demo),
-        paths => Ok(Text::Paths(paths.iter().map(|path| path_in(folder, path)).collect())),
+fn text_of(text: &[String], folder: &Path) -> Text {
+    match text {
+        [demo] if demo == DEMO => Text::Demo,
+        paths => Text::Paths(paths.iter().map(|path| path_in(folder, path)).collect()),
     }
 }
 

@@ -254,6 +254,7 @@ pub fn plain(error: &toml::de::Error) -> String {
 fn without_types(message: &str) -> String {
     let (found, expected) = message.rsplit_once(", expected ").unwrap_or_default();
     match expected {
+        "a boolean" => format!("{found}, expected true or false"),
         "f32" | "f64" => format!("{found}, expected a number, with a point before its decimals"),
         "u8" | "u16" | "u32" | "u64" | "usize" => format!("{found}, expected a whole number in the setting's range"),
         _ => message.to_owned(),

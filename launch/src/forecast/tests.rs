@@ -13,7 +13,7 @@ const LARGE: &str = "model = '1b'\ntokenizer = 'bytes'\n[training]\nseq_len = 10
 
 fn load(text: &str, sets: &[&str]) -> (Variants, RunPlan) {
     let sets: Vec<String> = sets.iter().map(|set| (*set).to_owned()).collect();
-    Variants::parse(text.to_owned(), &sets, Path::new(".")).unwrap()
+    Variants::parse(text, &sets, Path::new(".")).unwrap()
 }
 
 fn machine(line: &str, tokens_per_sec: f64) -> Machine {

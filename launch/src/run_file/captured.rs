@@ -6,11 +6,11 @@ use std::sync::{Arc, Once};
 use anyhow::Result;
 use datasets::Vocabulary;
 use observer::output::usage;
-use toml::{Table, Value};
 use trainer::checkpoint::{import_graph, is_captured};
 use trainer::config::{LoraConfig, ModelConfig, TrainingConfig};
 use trainer::graph::{Graph, Outline};
 
+use super::settings::ModelSettings;
 use crate::model::capturing::{self, Shape};
 
 /// A model with more tokens than this was not meant for bytes.
@@ -29,19 +29,18 @@ pub(super) fn is_same(own: &Outline, stored: &Outline, may_differ: bool) -> bool
     true
 }
 
-/// Captures the published model in `source` with the run's shapes, and returns the graph's folder. The adapters move from
-/// the settings into the graph.
+/// Captures the published model in `source` with the run's shapes and adapters, and returns the graph's folder.
 ///
 /// # Errors
 /// The model cannot be captured (exit code 2).
-pub(super) fn capture(source: &Path, training: &mut TrainingConfig) -> Result<PathBuf> {
+pub(super) fn capture(source: &Path, training: &TrainingConfig) -> Result<PathBuf> {
     training.validate().map_err(usage)?;
     let shape = Shape {
         seq_len: training.seq_len,
         micro_batch: training.micro_batch.unwrap_or(1),
-        lora: training.lora.take(),
+        lora: training.lora,
     };
-    // `init` and `plan` read many variants of one run file.
+    // `init` loads one model several times.
     static WARNED: Once = Once::new();
     WARNED.call_once(|| crate::model::hub::warn_of_unused_adapter(source));
     capturing::captured(source, shape, false).map_err(|error| usage(format!("model.from: {error}")))
@@ -58,16 +57,11 @@ pub(super) fn adapters(training: &TrainingConfig, graph: Option<&Graph>) -> Opti
 ///
 /// # Errors
 /// The graph is refused, or the run file tries to change it (exit code 2).
-pub(super) fn graph_in(from: Option<&Path>, model: &Value) -> Result<Option<Arc<Graph>>> {
+pub(super) fn graph_in(from: Option<&Path>, model: &ModelSettings) -> Result<Option<Arc<Graph>>> {
     let Some(folder) = from.filter(|folder| is_captured(folder)) else {
         return Ok(None);
     };
-    if let Some(key) = model
-        .as_table()
-        .into_iter()
-        .flat_map(Table::keys)
-        .find(|key| *key != "from")
-    {
+    if let Some(key) = model.keys_of_shape().next() {
         return Err(usage(format!(
             "model.{key}: the shape of a captured model is fixed; leave this key out, or capture the model again"
         )));

@@ -91,6 +91,13 @@ impl Choices {
             .any(|choice| choice.key == key && choice.source == Source::Inherited)
     }
 
+    /// Forgets a setting that a successor has only from its predecessor. Returns whether it was one.
+    pub(super) fn disinherit(&mut self, key: &str) -> bool {
+        let is_inherited = self.inherits(key);
+        self.0.retain(|choice| !is_inherited || choice.key != key);
+        is_inherited
+    }
+
     /// Returns whether Murmur has chosen a setting, or the whole table that has it.
     pub(super) fn is_chosen(&self, key: &str) -> bool {
         let mut chosen = self.0.iter().filter(|choice| choice.source == Source::Chosen);

@@ -1,7 +1,7 @@
 //! Fills in the run file of a successor: it has its predecessor's model, tokenizer, text, `[training]`, size of
 //! rounds, kind, stewards and bans, unless it names others.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
@@ -16,8 +16,6 @@ use toml::{Table, Value};
 use trainer::config::{ModelConfig, TrainingConfig};
 use trainer::graph::Graph;
 
-use super::kind_settings::Kind;
-use super::model::{continued, vocabulary};
 use super::stewards::{BARRED, STEWARDS, WAIT, list};
 use super::table::{default, get};
 use crate::trainer_config::SEED_KEY;
@@ -93,14 +91,11 @@ pub(crate) struct Inherited {
 }
 
 impl Inherited {
-    /// Adds the inherited settings that suit the successor's `kind` to a run file whose paths start from `folder`.
+    /// Adds the inherited settings to a run file.
     ///
     /// # Errors
-    /// The file names another model or tokenizer, or lacks a text that it needs (exit code 2).
-    pub(super) fn fill_in(&self, file: &mut Table, folder: &Path, kind: Kind) -> Result<()> {
-        if let Some(name) = file.get("tokenizer").and_then(Value::as_str) {
-            self.must_read_alike(name, &vocabulary(name, folder, "tokenizer")?)?;
-        }
+    /// The file lacks a text that it needs (exit code 2).
+    pub(super) fn fill_in(&self, file: &mut Table) -> Result<()> {
         for (table, key) in ROUNDS {
             if let Some(value) = self.stored.get(table).and_then(|table| table.get(key)) {
                 default(file, table, key, value.clone());
@@ -113,12 +108,10 @@ impl Inherited {
         if had_choice && get(&self.stored, repair).and_then(Value::as_bool) != Some(true) {
             file.entry("self_repair").or_insert(Value::Boolean(false));
         }
-        if let Some(seed) = get(&self.stored, &format!("training.{SEED_KEY}"))
-            && !kind.is_open
-        {
+        if let Some(seed) = get(&self.stored, &format!("training.{SEED_KEY}")) {
             file.entry(SEED_KEY).or_insert_with(|| seed.clone());
         }
-        self.fill_in_steering(file, kind);
+        self.fill_in_steering(file);
         let training = file.entry("training").or_insert_with(|| Table::new().into());
         // The reader of the file reports a value that is no table.
         let Some(training) = training.as_table_mut() else {
@@ -141,16 +134,6 @@ impl Inherited {
             inherited.insert(SCALE.to_owned(), scale.into());
         }
         fill(training, inherited);
-        let seq_len = training.get("seq_len").and_then(Value::as_integer);
-        let seq_len = seq_len.and_then(|length| length.try_into().ok()).unwrap_or(0);
-        if self.graph.is_none() {
-            let model = continued(file.remove("model"), &self.model, &self.tokenizer, seq_len)?;
-            file.insert("model".to_owned(), Value::try_from(model)?);
-        } else if file.contains_key("model") {
-            return Err(usage(
-                "model: with --continue, the run keeps its predecessor's captured model; leave the model out",
-            ));
-        }
         if !file.contains_key("text") {
             file.insert("text".to_owned(), vec![self.same_text(has_other_length)?].into());
             file.entry("mirrors").or_insert_with(|| self.mirrors.clone().into());
@@ -158,13 +141,12 @@ impl Inherited {
         self.must_name_sets(file)
     }
 
-    fn fill_in_steering(&self, file: &mut Table, kind: Kind) {
+    fn fill_in_steering(&self, file: &mut Table) {
         let barred = &self.steering.barred;
         let stewards = self.steering.stewards.iter().copied().filter(|id| !barred.contains(id));
         let wait = get(&self.stored, "training.steering.wait_secs");
         let settings = [
-            // Validators follow no stewards.
-            list(STEWARDS, stewards).filter(|_| kind.validated.is_none()),
+            list(STEWARDS, stewards),
             list(BARRED, barred.iter().copied()),
             wait.map(|secs| (WAIT.to_owned(), secs.clone())),
         ];
@@ -183,7 +165,7 @@ impl Inherited {
         )))
     }
 
-    fn must_read_alike(&self, name: &str, named: &Vocabulary) -> Result<()> {
+    pub(super) fn must_read_alike(&self, name: &str, named: &Vocabulary) -> Result<()> {
         // Releases read fewer of a tokenizer's files, and so gave it another name.
         let [ours, theirs] = [named, &self.tokenizer].map(|one| one.files().get("tokenizer.json"));
         match named.name() == self.tokenizer.name() || (ours.is_some() && ours == theirs) {

@@ -9,6 +9,7 @@ use observer::output::usage;
 
 use super::RunPlan;
 use super::choices::choose;
+use super::kind_settings::Kind;
 
 const AMONG_FRIENDS: &str = "This is a run among friends: you trust everybody who can join. The members that are online decide everything, so one that is alone can take the run. To admit strangers, add --open.";
 const AMONG_GUESTS: &str = "This is a private run among friends: you trust everybody that you invite. The members that are online decide everything, so one that is alone can take the run. If they do not trust each other, add --set validators=self.";
@@ -41,8 +42,23 @@ impl RunPlan {
         }
     }
 
+    /// Gives the run its kind, with the settings that this kind needs.
+    ///
+    /// # Errors
+    /// See [`Self::must_suit_kind`].
+    pub(super) fn with_kind(mut self, kind: Kind) -> Result<Self> {
+        self.is_open = kind.is_open;
+        self.is_private = kind.is_private;
+        self.validated = kind.validated;
+        if self.has_validators() {
+            self.choose_for_validators();
+        }
+        self.must_suit_kind()?;
+        Ok(self)
+    }
+
     /// Chooses the settings that validators need.
-    pub(super) fn choose_for_validators(&mut self) {
+    fn choose_for_validators(&mut self) {
         let rounds = vesting_with_validators(self.shared.timing.collect_secs, self.shared.verification.verdict_rounds);
         choose! { self:
             membership.on_quorum_loss = QuorumLoss::Halt, "A run with validators waits for them, and never forks.";
@@ -112,7 +128,8 @@ mod tests {
     use coordinatorless::internal::Deciders;
     use coordinatorless::types::PeerId;
 
-    use super::super::kind_settings::{Kind, KindOptions};
+    use super::super::kind_settings::KindOptions;
+    use super::super::settings::Settings;
     use super::super::tests::{parse, refused};
     use super::*;
     use coordinatorless::config::steering::SteeringConfig;
@@ -199,7 +216,8 @@ mod tests {
             (&validated, "", usual, [false, true, true]),
             (&validated, "validators = []", usual, [false, true, false]),
         ] {
-            let kind = Kind::take(&mut file.parse().unwrap(), options, Some(predecessor)).unwrap();
+            let settings = Settings::of(file.parse().unwrap()).unwrap();
+            let kind = Kind::of(&settings, options, Some(predecessor)).unwrap();
             let found = [kind.is_open, kind.is_private, kind.validated.is_some()];
             assert_eq!(found, expected, "{file} after {predecessor:?}");
         }

@@ -5,7 +5,8 @@ use coordinatorless::config::steering::SteeringConfig;
 use observer::output::usage;
 use toml::Table;
 
-use super::validators::{self, VALIDATORS, Validated};
+use super::settings::Settings;
+use super::validators::{VALIDATORS, Validated, names_founder};
 
 /// What decides a run's kind, besides its file and its predecessor.
 #[derive(Clone, Copy, Debug, Default)]
@@ -23,20 +24,16 @@ pub(super) struct Kind {
 }
 
 impl Kind {
-    /// Removes the settings from a run file. A successor takes what its file leaves out from the `predecessor`'s settings.
+    /// A successor takes what its file leaves out from the `predecessor`'s settings.
     ///
     /// # Errors
     /// A value is not valid, or the settings contradict each other (exit code 2).
-    pub fn take(file: &mut Table, options: KindOptions, predecessor: Option<&SteeringConfig>) -> Result<Self> {
-        let open = file.remove("open").map(|value| {
-            let wrong = || usage(format!("open = {value}: expected true or false"));
-            value.as_bool().ok_or_else(wrong)
-        });
-        let open = open.transpose()?;
+    pub fn of(settings: &Settings, options: KindOptions, predecessor: Option<&SteeringConfig>) -> Result<Self> {
+        let open = settings.open;
         if options.is_private && open == Some(true) && predecessor.is_none() {
             return Err(usage("--private: the run file says open = true; remove one of the two"));
         }
-        let wants_validators = validators::take_wish(file)?;
+        let wants_validators = settings.validators.as_deref().map(names_founder).transpose()?;
         // Validators open only a first run. A successor would serve its predecessor's private model and text to everybody.
         let is_open_by_default = predecessor.map_or(wants_validators == Some(true), |old| old.open);
         let is_open = !options.is_private && open.unwrap_or(is_open_by_default);
@@ -51,7 +48,7 @@ impl Kind {
         Ok(Self {
             is_open,
             is_private: !is_open && (options.is_private || has_validators || had_inviters),
-            validated: Validated::take(file, has_validators)?,
+            validated: Validated::of(settings.audit_steps, has_validators)?,
         })
     }
 }

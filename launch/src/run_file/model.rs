@@ -12,6 +12,7 @@ use trainer::checkpoint;
 use trainer::config::ModelConfig;
 use trainer::graph::Outline;
 
+use super::settings::ModelSettings;
 use super::table::path_in;
 use crate::model::hub::{is_model_file, is_vocabulary_file, on_disk};
 use crate::model::vocabulary::Vocabulary as AnyVocabulary;
@@ -20,10 +21,8 @@ use crate::trainer_config::plain;
 /// The settings of a model that change none of its parameters, unless it has learned positions.
 const FREE: [&str; 3] = ["max_seq_len", "rope_theta", "rope_scaling"];
 
-/// Returns the default for a run file that names no model.
-pub(super) fn default_model() -> Value {
-    Value::String("demo".to_owned())
-}
+/// The preset of a run file that names no model.
+const DEFAULT_PRESET: &str = "demo";
 
 /// Opens a vocabulary: `bytes`, `gpt2`, a path relative to `folder`, or that of a model on the Hugging Face Hub
 /// (`hf://ORG/NAME`). `option` is the option or setting that gave `name`; error messages start with it.
@@ -115,36 +114,20 @@ pub(super) fn as_prepared(tokenizer: Vocabulary, text: &[String], folder: &Path,
 }
 
 /// Returns the path of the model to start from, if there is one. Downloads it if it is on the Hub.
-pub(super) fn start_of(model: &Value, folder: &Path) -> Result<Option<PathBuf>> {
-    let Some(from) = model.get("from") else {
-        return Ok(None);
-    };
-    let path = from.as_str().map(|path| path_in(folder, path));
-    let expected = || {
-        usage(format!(
-            "model.from = {from}: expected the path of a Hugging Face folder or a GGUF file, or hf://ORG/NAME"
-        ))
-    };
-    on_disk(&path.ok_or_else(expected)?, is_model_file, "model.from").map(Some)
+pub(super) fn start_of(model: &ModelSettings, folder: &Path) -> Result<Option<PathBuf>> {
+    let fetch = |from: &str| on_disk(&path_in(folder, from), is_model_file, "model.from");
+    model.from.as_deref().map(fetch).transpose()
 }
 
-/// Returns the shape of the model.
+/// Returns the shape of the model: that of a preset or of the model in `from`, changed by the `given` values.
 ///
-/// `value` is the name of a preset, or a table. A table may start from a preset (`preset = "5m"`), or from the model in
-/// `from`. The vocabulary's size and the longest sequence follow from the tokenizer and the training unless they are
-/// given.
+/// The vocabulary's size and the longest sequence follow from the tokenizer and the training unless they are given.
 pub(super) fn model_of(
-    value: Value,
+    given: &ModelSettings,
     tokenizer: &Vocabulary,
     seq_len: usize,
     from: Option<&Path>,
 ) -> Result<ModelConfig> {
-    let mut given = match value {
-        Value::String(preset) => Table::from_iter([("preset".to_owned(), Value::String(preset))]),
-        Value::Table(table) => table,
-        other => return Err(usage(format!("model = {other}: expected \"demo\" or a table [model]"))),
-    };
-    given.remove("from");
     let vocab = tokenizer.size();
     let model = match from {
         Some(path) => started(given, path)?,
@@ -195,33 +178,34 @@ pub(super) fn warn_of_forced_tokenizer(model: &ModelConfig, tokenizer: &Vocabula
 }
 
 /// Returns the shape of a preset, changed by the `given` values.
-fn shaped(mut given: Table, vocab: usize, seq_len: usize) -> Result<ModelConfig> {
-    let preset = given.remove("preset").unwrap_or_else(default_model);
-    let mut base = preset.as_str().and_then(ModelConfig::preset).ok_or_else(|| {
+fn shaped(given: &ModelSettings, vocab: usize, seq_len: usize) -> Result<ModelConfig> {
+    let preset = given.preset.as_deref().unwrap_or(DEFAULT_PRESET);
+    let mut base = ModelConfig::preset(preset).ok_or_else(|| {
         let names: Vec<&str> = ModelConfig::presets().map(|(name, _)| name).collect();
         let names = names.join(", ");
         usage(format!(
-            "model = {preset}: no such preset; there are {names}, or give a table [model]. To start from an existing model, write model.from = {preset}"
+            "model = {preset:?}: no such preset; there are {names}, or give a table [model]. To start from an existing model, write model.from = {preset:?}"
         ))
     })?;
     base.vocab_size = vocab;
     base.max_seq_len = base.max_seq_len.max(seq_len);
     // `heads` alone also sets the number of key and value heads.
-    if let (Some(heads), None) = (given.get("heads").cloned(), given.get("kv_heads")) {
-        given.insert("kv_heads".to_owned(), heads);
+    let mut shape = given.shape.clone();
+    if let Some(heads) = given.shape.get("heads") {
+        shape.entry("kv_heads").or_insert_with(|| heads.clone());
     }
-    laid_over(&base, given)
+    laid_over(&base, shape)
 }
 
 /// Returns the shape of the model at `path`, changed by the `given` values, which must not change its parameters.
-fn started(given: Table, path: &Path) -> Result<ModelConfig> {
+fn started(given: &ModelSettings, path: &Path) -> Result<ModelConfig> {
     let base = checkpoint::model_config(path).map_err(|error| usage(format!("model.from: {error}")))?;
-    if let Some(key) = given.keys().find(|key| !FREE.contains(&key.as_str())) {
+    if let Some(key) = given.keys_of_shape().find(|key| !FREE.contains(key)) {
         return Err(usage(format!(
             "model.{key}: with model.from, the shape is that of the model; leave this key out (only max_seq_len, rope_theta and rope_scaling can be set)"
         )));
     }
-    let model = laid_over(&base, given)?;
+    let model = laid_over(&base, given.shape.clone())?;
     if model.param_count() != base.param_count() {
         let found = model.max_seq_len;
         return Err(usage(format!(
@@ -232,24 +216,23 @@ fn started(given: Table, path: &Path) -> Result<ModelConfig> {
     Ok(model)
 }
 
-/// Returns the shape of a successor's model: that of its predecessor's, `base`. The run file's `value` may repeat that
+/// Returns the shape of a successor's model: that of its predecessor's, `base`. The `given` values may repeat that
 /// shape, and may change the settings that change no parameter.
 pub(super) fn continued(
-    value: Option<Value>,
+    given: &ModelSettings,
     base: &ModelConfig,
     tokenizer: &Vocabulary,
     seq_len: usize,
 ) -> Result<ModelConfig> {
-    let value = value.unwrap_or_else(|| Table::new().into());
-    if value.get("from").is_some() {
+    if given.from.is_some() {
         return Err(usage(
             "model.from: with --continue, the run starts from its predecessor's model; leave this key out",
         ));
     }
-    let names = |key: &str| value.get(key).is_some();
-    let named = match value.as_table().filter(|_| !names("preset")) {
-        Some(given) => laid_over(base, given.clone())?,
-        None => model_of(value.clone(), tokenizer, seq_len, None)?,
+    let names = |key: &str| given.shape.contains_key(key);
+    let named = match given.preset {
+        Some(_) => model_of(given, tokenizer, seq_len, None)?,
+        None => laid_over(base, given.shape.clone())?,
     };
     let mut model = base.clone();
     if model.family.has_rope() {
@@ -257,7 +240,7 @@ pub(super) fn continued(
     }
     let (mut model, named) = (Table::try_from(model)?, Table::try_from(named)?);
     for key in base.family.has_rope().then_some(FREE).into_iter().flatten() {
-        model.extend(value.get(key).map(|given| (key.to_owned(), given.clone())));
+        model.extend(given.shape.get(key).map(|value| (key.to_owned(), value.clone())));
     }
     let is_fixed = |key: &&String| !FREE.contains(&key.as_str()) || (names(key) && !base.family.has_rope());
     let mut keys = named.keys().chain(model.keys()).filter(is_fixed);

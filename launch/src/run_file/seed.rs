@@ -2,8 +2,6 @@
 //!
 //! The run's id stays random. Audits, entry tests and signatures depend on that id, and never on this seed.
 
-use anyhow::Result;
-use observer::output::usage;
 use toml::Table;
 
 use super::table::default;
@@ -14,22 +12,6 @@ pub(super) fn apply_to_weights(file: &mut Table) {
     if let Some(seed) = file.get(SEED_KEY).cloned() {
         default(file, "training", "init_seed", seed);
     }
-}
-
-/// Removes the seed from a run file.
-///
-/// # Errors
-/// It is no whole number, or is negative (exit code 2).
-pub(super) fn take(file: &mut Table) -> Result<Option<u64>> {
-    let Some(value) = file.remove(SEED_KEY) else {
-        return Ok(None);
-    };
-    let wrong = |_| {
-        usage(format!(
-            "{SEED_KEY} = {value}: expected a whole number from 0 to 2^63 - 1"
-        ))
-    };
-    value.clone().try_into().map(Some).map_err(wrong)
 }
 
 #[cfg(test)]
@@ -59,7 +41,7 @@ mod tests {
 
     #[test]
     fn a_seed_that_cannot_take_effect_is_refused() {
-        assert!(refused("seed = -1", &[]).contains("seed = -1"));
+        assert!(refused("seed = -1", &[]).starts_with("seed: invalid value: integer `-1`"));
         assert!(refused("seed = 1\nopen = true", &[]).contains("in an open run"));
         let restart = parse("seed = 0", &[]).unwrap().must_fit(&run(&[]));
         assert!(restart.unwrap_err().to_string().contains("its seed differs"));

@@ -13,8 +13,7 @@ use serde::{Deserialize, Deserializer};
 use toml::{Table, Value};
 
 use super::table::path_in;
-use super::written::make_plain;
-use crate::trainer_config::plain;
+use super::written::one_or_many;
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -28,6 +27,7 @@ pub struct PlannedSets {
 #[non_exhaustive]
 pub struct PlannedSet {
     pub name: String,
+    #[serde(deserialize_with = "one_or_many")]
     pub text: Vec<PathBuf>,
     pub column: Option<String>,
     pub separator: Option<String>,
@@ -81,29 +81,12 @@ pub(crate) fn whole_weights(given: BTreeMap<String, f64>) -> Result<Weights, Str
 }
 
 impl PlannedSets {
-    /// Removes the table `[data]` from a run file in `folder`, and reads it. `written` is all that the user wrote.
-    pub(super) fn take(file: &mut Table, written: &str, folder: &Path) -> Result<Self> {
-        let Some(mut data) = file.remove(DATA) else {
-            return Ok(Self::default());
-        };
-        let lists = data.as_table_mut().into_iter().flatten();
-        let entries = lists.filter_map(|(_, list)| list.as_array_mut()).flatten();
-        for entry in entries.filter_map(Value::as_table_mut) {
-            make_plain(entry, written);
-            if let Some(text) = entry.get_mut("text").filter(|text| text.is_str()) {
-                *text = Value::Array(vec![text.clone()]);
-            }
-        }
-        let mut planned: Self = data.try_into().map_err(|error| {
-            usage(format!(
-                "[data]: {}; it has [[data.sets]] with name and text, and [[data.stages]] with from_tokens and mix",
-                plain(&error)
-            ))
-        })?;
-        for path in planned.sets.iter_mut().flat_map(|set| &mut set.text) {
+    /// Lets the paths of the sets start from the run file's `folder`.
+    pub(super) fn starting_from(mut self, folder: &Path) -> Self {
+        for path in self.sets.iter_mut().flat_map(|set| &mut set.text) {
             *path = path_in(folder, &path.to_string_lossy());
         }
-        Ok(planned)
+        self
     }
 
     pub fn sets(&self) -> &[PlannedSet] {
@@ -212,6 +195,12 @@ mod tests {
             let message = refused(&parts.concat(), &[]);
             assert!(message.contains(words), "{message}");
         }
+    }
+
+    #[test]
+    fn a_set_may_have_the_name_of_a_setting() {
+        let plan = parse(&[SET, STAGE].concat().replace("code", "text"), &[]).unwrap();
+        assert_eq!(plan.further.stages[0].mix["text"], 3);
     }
 
     #[test]

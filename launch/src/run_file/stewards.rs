@@ -8,6 +8,7 @@ use coordinatorless::types::PeerId;
 use observer::output::usage;
 use toml::{Table, Value};
 
+use super::settings::Settings;
 use crate::ids::id_of;
 
 /// The name that stands for the founder's id.
@@ -32,30 +33,20 @@ pub(super) struct Stewards {
 }
 
 impl Stewards {
-    /// Removes the settings from a run file.
-    ///
     /// # Errors
-    /// A value is not valid (exit code 2).
-    pub fn take(file: &mut Table, known: &[PeerId]) -> Result<Self> {
-        let wait_secs = file.remove(WAIT).map(|value| {
-            let secs = value.clone().try_into::<f64>().ok().filter(|secs| *secs >= 0.0);
-            secs.ok_or_else(|| usage(format!("{WAIT} = {value}: expected a time, such as 3600 or \"1h\"")))
-        });
-        let self_repair = file.remove(REPAIR).map(|value| {
-            let wrong = || usage(format!("{REPAIR} = {value}: expected true or false"));
-            value.as_bool().ok_or_else(wrong)
-        });
+    /// A key is no id (exit code 2).
+    pub fn of(settings: &Settings, known: &[PeerId]) -> Result<Self> {
         let mut stewards = Self {
-            self_repair: self_repair.transpose()?,
-            wait_secs: wait_secs.transpose()?,
+            self_repair: settings.self_repair,
+            wait_secs: settings.steward_wait_secs,
             known: known.to_vec(),
             ..Self::default()
         };
-        for key in take_keys(file, STEWARDS) {
-            stewards.add(&key, STEWARDS)?;
+        for key in &settings.stewards {
+            stewards.add(key, STEWARDS)?;
         }
-        for key in take_keys(file, BARRED) {
-            let id = id_of(&key, known).map_err(|why| usage(format!("{BARRED}: {why}")))?;
+        for key in &settings.barred {
+            let id = id_of(key, known).map_err(|why| usage(format!("{BARRED}: {why}")))?;
             stewards.barred.push(id);
         }
         Ok(stewards)
@@ -117,16 +108,6 @@ impl Stewards {
         let settings = [list(STEWARDS, stewards), list(BARRED, barred), wait];
         settings.into_iter().flatten().collect()
     }
-}
-
-/// Removes a setting with one key or a list of keys from a run file.
-fn take_keys(file: &mut Table, setting: &str) -> Vec<String> {
-    let keys = match file.remove(setting) {
-        Some(Value::Array(keys)) => keys,
-        one => Vec::from_iter(one),
-    };
-    let text = |key: &Value| key.as_str().map_or_else(|| key.to_string(), str::to_owned);
-    keys.iter().map(text).collect()
 }
 
 /// Returns a setting with these ids in order, unless there are none.

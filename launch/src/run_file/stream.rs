@@ -11,12 +11,6 @@ use observer::peer_dir::OwnSettings;
 
 use super::{PlannedSets, RunPlan, Text};
 
-/// With one more file of 2.5 GB, this takes under 14 minutes at 100 Mbit/s. It has the tokens for about two rounds of 128
-/// fast cards, and the next portion needs one round to pass.
-pub(crate) fn default_first_bytes() -> Bytes {
-    Bytes(7_000_000_000)
-}
-
 /// Only a text on the Hub has later portions.
 pub(crate) fn is_on_hub(sources: &[PathBuf]) -> bool {
     sources.iter().all(|source| source.starts_with("hf://"))

@@ -1,23 +1,50 @@
-//! Changes the table of a run file before it is read as settings: applies `--set`, and takes out the settings
-//! that the trainer does not know.
+//! The table of a run file with its `--set` options, before it is read as settings.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, Result};
-use coordinatorless::config::END_TOKENS;
-use coordinatorless::config::scale::{SCALE, ScaleConfig};
 use observer::output::usage;
 use toml::{Table, Value};
 
-use super::written::value_of_set;
+use super::written::{self, make_plain, typed_value};
 
 /// In a run file, `text = "demo"` selects Shakespeare's plays.
 pub(super) const DEMO: &str = "demo";
 
+/// All that the user has given for a run.
+#[derive(Clone)]
+pub(super) struct Given {
+    pub table: Table,
+    /// The folder of the run file.
+    pub folder: PathBuf,
+}
+
+impl Given {
+    /// # Errors
+    /// The text is not TOML (exit code 2).
+    pub fn read(text: &str, folder: &Path) -> Result<Self> {
+        let mut table = written::table(text)?;
+        make_plain(&mut table, text);
+        let folder = folder.to_owned();
+        Ok(Self { table, folder })
+    }
+
+    /// Applies options of the form `key=value`.
+    ///
+    /// # Errors
+    /// An option has another form (exit code 2).
+    pub fn with(mut self, sets: &[String]) -> Result<Self> {
+        for set in sets {
+            lay_over(&mut self.table, set, &self.folder)?;
+        }
+        Ok(self)
+    }
+}
+
 /// Changes one setting, as `--set key.path=value` asks. `folder` is the folder of the run file.
-pub(super) fn lay_over(table: &mut Table, set: &str, folder: &Path) -> Result<()> {
+fn lay_over(table: &mut Table, set: &str, folder: &Path) -> Result<()> {
     let wrong = || {
         usage(format!(
             "--set {set}: expected key=value, for example --set training.optimizer.lr=0.001"
@@ -25,7 +52,7 @@ pub(super) fn lay_over(table: &mut Table, set: &str, folder: &Path) -> Result<()
     };
     let (key, text) = set.split_once('=').ok_or_else(wrong)?;
     let (key, text) = (key.trim(), text.trim());
-    let value = value_of_set(key, text);
+    let value = typed_value(key, text);
     let value = match PATHS.contains(&key) {
         true => from_here(value, folder)?,
         false => value,
@@ -80,38 +107,6 @@ fn warn_of_dropped(key: &str, dropped: &[String]) {
             "--set {key} replaces the whole table, so this part of the run file has no effect: {}. To keep it, set each value by its full name, as in {key}.NAME=VALUE",
             dropped.join(", ")
         );
-    }
-}
-
-/// Removes `[training.scale]` from a run file.
-///
-/// # Errors
-/// A key is unknown, or a value is out of bounds (exit code 2).
-pub(super) fn take_scale(file: &mut Table) -> Result<ScaleConfig> {
-    let training = file.get_mut("training").and_then(Value::as_table_mut);
-    let given = training.and_then(|training| training.remove(SCALE));
-    given.map_or(Ok(ScaleConfig::default()), |given| {
-        ScaleConfig::read(&given).map_err(usage)
-    })
-}
-
-/// The value of `training.end_tokens` in the file of a run that does not end.
-const NEVER: &str = "never";
-
-/// Removes `training.end_tokens` from a run file. Returns `None` if the file lacks it, and `Some(None)` for no end.
-///
-/// # Errors
-/// The value is neither a number of tokens nor `"never"` (exit code 2).
-pub(super) fn take_end(file: &mut Table) -> Result<Option<Option<u64>>> {
-    let training = file.get_mut("training").and_then(Value::as_table_mut);
-    match training.and_then(|training| training.remove(END_TOKENS)) {
-        None => Ok(None),
-        Some(Value::Integer(tokens @ 1..)) => Ok(Some(Some(tokens.unsigned_abs()))),
-        Some(Value::String(text)) if [NEVER, "none"].contains(&&*text.to_lowercase()) => Ok(Some(None)),
-        Some(Value::Boolean(false)) => Ok(Some(None)),
-        Some(other) => Err(usage(format!(
-            "training.{END_TOKENS} = {other}: at least 1, or \"{NEVER}\"; leave it out to end at training.schedule.total_tokens"
-        ))),
     }
 }
 

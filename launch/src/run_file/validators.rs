@@ -4,7 +4,7 @@ use anyhow::Result;
 use coordinatorless::config::RunConfig;
 use coordinatorless::config::steering::keys;
 use observer::output::usage;
-use toml::{Table, Value};
+use toml::Value;
 
 pub(super) const VALIDATORS: &str = "validators";
 const AUDIT_STEPS: &str = "audit_steps";
@@ -18,41 +18,26 @@ pub(super) struct Validated {
     audit_steps: Option<u32>,
 }
 
-/// Removes the list of validators from a run file. Returns whether it names the founder, or `None` if the file has no list.
+/// Returns whether the list of validators in a run file names the founder, or else is empty.
 ///
 /// # Errors
 /// The list names others (exit code 2).
-pub(super) fn take_wish(file: &mut Table) -> Result<Option<bool>> {
-    let named = match file.remove(VALIDATORS) {
-        None => return Ok(None),
-        Some(Value::Array(keys)) => keys,
-        Some(one) => vec![one],
-    };
-    match &named[..] {
-        [] => Ok(Some(false)),
-        [Value::String(name)] if name.trim().eq_ignore_ascii_case(FOUNDER) => Ok(Some(true)),
+pub(super) fn names_founder(named: &[String]) -> Result<bool> {
+    match named {
+        [] => Ok(false),
+        [name] if name.trim().eq_ignore_ascii_case(FOUNDER) => Ok(true),
         _ => Err(usage(format!(
-            "{VALIDATORS} = {}: a run begins with [\"{FOUNDER}\"]. Name the others once they have joined, with murmur propose --set {VALIDATORS}=ID,ID,ID,ID",
-            Value::Array(named)
+            "{VALIDATORS} = {named:?}: a run begins with [\"{FOUNDER}\"]. Name the others once they have joined, with murmur propose --set {VALIDATORS}=ID,ID,ID,ID"
         ))),
     }
 }
 
 impl Validated {
-    /// Removes the other settings of validators from a run file. Returns `None` for a run without validators.
+    /// Returns `None` for a run without validators.
     ///
     /// # Errors
-    /// A value is not valid, or the run has no use for it (exit code 2).
-    pub fn take(file: &mut Table, has_validators: bool) -> Result<Option<Self>> {
-        let audit_steps = file.remove(AUDIT_STEPS).map(|value| {
-            let wrong = |_| {
-                usage(format!(
-                    "{AUDIT_STEPS} = {value}: expected a number of steps, such as 30"
-                ))
-            };
-            value.clone().try_into::<u32>().map_err(wrong)
-        });
-        let audit_steps = audit_steps.transpose()?;
+    /// The run has no use for `audit_steps` (exit code 2).
+    pub fn of(audit_steps: Option<u32>, has_validators: bool) -> Result<Option<Self>> {
         if audit_steps.is_some() && !has_validators {
             return Err(usage(format!(
                 "{AUDIT_STEPS}: only a run with validators has this setting; add {VALIDATORS} = [\"{FOUNDER}\"], or leave it out"
@@ -128,7 +113,7 @@ mod tests {
         for (set, words) in [
             ("validators=4", "murmur propose --set validators="),
             ("validators=['self', 'ab12']", "once they have joined"),
-            ("audit_steps=many", "number of steps"),
+            ("audit_steps=many", "expected a whole number"),
             ("stewards=self", "not independent"),
             ("membership.on_quorum_loss=regroup", "never forks"),
             ("rewards.vesting_rounds=20", "let points wait longer"),

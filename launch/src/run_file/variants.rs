@@ -1,23 +1,21 @@
-//! Reads a run file without the network, and again with other settings, for `murmur plan`.
+//! Plans a run without the network, and again with other settings, for `murmur plan`.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, Result};
-use toml::Value;
 use tracing::subscriber::{NoSubscriber, with_default};
 
-use super::table::{get, lay_over};
-use super::{RunPlan, run_text, written};
+use super::kind_settings::KindOptions;
+use super::loaded::RunModel;
+use super::parsed::RunFile;
+use super::table::Given;
+use super::{RunPlan, run_text};
 use crate::model::hub;
 
-/// The settings that may name a model on the Hub.
-const ON_THE_HUB: [&str; 2] = ["model.from", "tokenizer"];
-
-/// A run file with its `--set` options.
+/// A run file with its `--set` options, and its loaded model.
 pub(crate) struct Variants {
-    text: String,
-    sets: Vec<String>,
-    folder: PathBuf,
+    given: Given,
+    model: RunModel,
 }
 
 impl Variants {
@@ -27,38 +25,39 @@ impl Variants {
     /// The run file is not valid, or the model has not been downloaded (exit code 2).
     pub fn load(path: &Path, sets: &[String]) -> Result<(Self, RunPlan)> {
         let folder = path.parent().unwrap_or(Path::new("."));
-        Self::parse(run_text(path)?, sets, folder).with_context(|| format!("in {}", path.display()))
+        Self::parse(&run_text(path)?, sets, folder).with_context(|| format!("in {}", path.display()))
     }
 
     /// Does the same as [`Self::load`] with the file's text.
-    pub fn parse(text: String, sets: &[String], folder: &Path) -> Result<(Self, RunPlan)> {
-        let mut given = written::table(&text)?;
-        sets.iter().try_for_each(|set| lay_over(&mut given, set, folder))?;
-        let mut sets = sets.to_vec();
-        for key in ON_THE_HUB {
-            let name = get(&given, key).and_then(Value::as_str);
-            if let Some(address) = name.filter(|name| name.contains("://")) {
-                let path = std::path::absolute(hub::downloaded(address, key)?)?;
-                sets.push(format!("{key}={}", Value::from(path.to_string_lossy().as_ref())));
-            }
-        }
-        let plan = RunPlan::parse(&text, &sets, folder)?;
-        let variants = Self {
-            text,
-            sets,
-            folder: folder.to_owned(),
-        };
-        Ok((variants, plan))
+    pub fn parse(text: &str, sets: &[String], folder: &Path) -> Result<(Self, RunPlan)> {
+        let given = Given::read(text, folder)?.with(sets)?;
+        let mut file = RunFile::parse(given.clone(), KindOptions::default(), None)?;
+        take_from_cache(&mut file.settings.model.from, "model.from")?;
+        take_from_cache(&mut file.settings.tokenizer, "tokenizer")?;
+        let model = RunModel::load(&file, None)?;
+        let plan = RunPlan::choose(file, model.clone(), None)?;
+        Ok((Self { given, model }, plan))
     }
 
-    /// Returns the plan with further `key=value` settings. Does not repeat the run file's warnings.
+    /// Returns the plan for the same model with further `key=value` settings. Does not repeat the run file's warnings.
     ///
     /// # Errors
     /// See [`RunPlan::load`].
     pub fn with(&self, sets: &[String]) -> Result<RunPlan> {
-        let sets = [&self.sets[..], sets].concat();
-        with_default(NoSubscriber::new(), || RunPlan::parse(&self.text, &sets, &self.folder))
+        with_default(NoSubscriber::new(), || {
+            let file = RunFile::parse(self.given.clone().with(sets)?, KindOptions::default(), None)?;
+            RunPlan::choose(file, self.model.clone(), None)
+        })
     }
+}
+
+/// Replaces the address of a model on the Hub by the path to which it has been downloaded.
+fn take_from_cache(name: &mut Option<String>, key: &str) -> Result<()> {
+    if let Some(address) = name.as_mut().filter(|name| name.contains("://")) {
+        let path = std::path::absolute(hub::downloaded(address, key)?)?;
+        *address = path.to_string_lossy().into_owned();
+    }
+    Ok(())
 }
 
 impl RunPlan {

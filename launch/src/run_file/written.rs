@@ -4,6 +4,7 @@
 use anyhow::Result;
 use observer::output::usage;
 use observer::typed;
+use serde::{Deserialize, Deserializer};
 use toml::{Table, Value};
 
 /// Settings that are texts, even if they look like numbers.
@@ -19,6 +20,8 @@ const TEXTS: [&str; 10] = [
     "preset",
     "from",
 ];
+/// The table whose values have forms of their own, such as the card `4090` and the line `20M`.
+const PLAN: &str = "plan";
 /// The largest number of lines that are mended. Each costs one reading of the file.
 const MAX_MENDED: usize = 200;
 
@@ -89,7 +92,7 @@ fn mended(line: &str) -> Option<String> {
 }
 
 /// Returns the value of `--set key=text`: TOML or, if it is not valid TOML, a string.
-pub(super) fn value_of_set(key: &str, text: &str) -> Value {
+fn value_of_set(key: &str, text: &str) -> Value {
     let parsed = format!("v = {text}").parse::<Table>().ok();
     let value = parsed
         .filter(|parsed| parsed.len() == 1)
@@ -117,10 +120,22 @@ pub(crate) fn typed_separator(text: &str) -> String {
 
 /// Returns the value of `--set key=text` with the type that its setting takes.
 pub(crate) fn typed_value(key: &str, text: &str) -> Value {
-    let (name, value) = (key.rsplit('.').next().unwrap_or(key), value_of_set(key, text));
-    let mut table = Table::from_iter([(name.to_owned(), value.clone())]);
-    make_plain(&mut table, text);
-    table.remove(name).unwrap_or(value)
+    let mut value = value_of_set(key, text);
+    let (table, name) = key.rsplit_once('.').unwrap_or(("", key));
+    if table != PLAN {
+        make_value_plain(name, &mut value, text);
+    }
+    value
+}
+
+/// Reads a list of texts, or one text that stands for such a list.
+pub(super) fn one_or_many<'de, D: Deserializer<'de>, T: From<String>>(from: D) -> Result<Vec<T>, D::Error> {
+    let values = match Value::deserialize(from)? {
+        Value::Array(values) => values,
+        one => vec![one],
+    };
+    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    Ok(values.iter().map(|value| text(value).into()).collect())
 }
 
 fn flag(text: &str) -> Option<bool> {
@@ -135,26 +150,40 @@ fn flag(text: &str) -> Option<bool> {
 /// types take. Other values stay, so that the error message shows them. `written` is all that the user wrote.
 pub(super) fn make_plain(table: &mut Table, written: &str) {
     for (key, value) in table {
-        let plain = match &mut *value {
-            // Cards and lines have their own forms, such as `4090` and `20M`.
-            Value::Table(_) if key == "plan" => None,
-            Value::Table(inner) => {
-                make_plain(inner, written);
-                None
+        make_value_plain(key, value, written);
+    }
+}
+
+fn make_value_plain(key: &str, value: &mut Value, written: &str) {
+    match value {
+        Value::Table(_) if key == PLAN => {}
+        // These keys are the names of datasets, which say nothing about a type.
+        Value::Table(weights) if key == "mix" => {
+            for (_, weight) in weights {
+                make_value_plain("", weight, written);
             }
-            Value::Integer(_) | Value::Datetime(_) if TEXTS.contains(&key.as_str()) => Some(value.to_string().into()),
-            _ if TEXTS.contains(&key.as_str()) => None,
-            Value::String(text) => of_text(key, text),
-            Value::Float(float) if float.fract() == 0.0 && float.abs() < 9e18 => {
-                let grouped = format!("{float}.000");
-                let is_unclear = typed::may_be_thousands(&grouped) && written.contains(&grouped);
-                (!is_unclear).then_some(Value::Integer(*float as i64))
-            }
-            _ => None,
-        };
-        if let Some(plain) = plain {
-            *value = plain;
         }
+        Value::Table(inner) => make_plain(inner, written),
+        Value::Array(all) => {
+            for inner in all.iter_mut().filter_map(Value::as_table_mut) {
+                make_plain(inner, written);
+            }
+        }
+        Value::Integer(_) | Value::Datetime(_) if TEXTS.contains(&key) => *value = value.to_string().into(),
+        _ if TEXTS.contains(&key) => {}
+        Value::String(text) => {
+            if let Some(plain) = of_text(key, text) {
+                *value = plain;
+            }
+        }
+        Value::Float(float) if float.fract() == 0.0 && float.abs() < 9e18 => {
+            let grouped = format!("{float}.000");
+            let is_unclear = typed::may_be_thousands(&grouped) && written.contains(&grouped);
+            if !is_unclear {
+                *value = Value::Integer(*float as i64);
+            }
+        }
+        _ => {}
     }
 }
 
