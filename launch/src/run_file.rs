@@ -177,7 +177,7 @@ pub fn run_text(run: &Path) -> Result<String> {
     let example = EXAMPLES.iter().find(|(name, _)| run == Path::new(name));
     match (std::fs::read(run), example) {
         (Ok(bytes), _) => {
-            written::decoded(bytes).map_err(|why| usage(format!("the run file {}: {why}", run.display())))
+            written::decoded(&bytes).map_err(|why| usage(format!("the run file {}: {why}", run.display())))
         }
         (Err(_), Some((_, text))) => Ok((*text).to_owned()),
         (Err(error), None) => Err(usage(format!(

@@ -1,11 +1,13 @@
 //! Reads a run file as people and their editors write it: in the encodings of Windows, and with values such as `500M`,
-//! `1e9`, `2min` and `True`. See [`observer::typed`] for the forms of numbers.
+//! `1e9` and `2min`. See [`observer::typed`] for the forms of numbers.
 
 use anyhow::Result;
 use observer::output::usage;
 use observer::typed;
 use serde::{Deserialize, Deserializer};
 use toml::{Table, Value};
+use toml_parser::Source;
+use toml_parser::lexer::{Token, TokenKind};
 
 /// Settings that are texts, even if they look like numbers.
 const TEXTS: [&str; 10] = [
@@ -22,73 +24,69 @@ const TEXTS: [&str; 10] = [
 ];
 /// The table whose values have forms of their own, such as the card `4090` and the line `20M`.
 const PLAN: &str = "plan";
-/// The largest number of lines that are mended. Each costs one reading of the file.
-const MAX_MENDED: usize = 200;
 
 /// Returns the text of a file in UTF-8, or in UTF-16 with a byte-order mark, as PowerShell writes it.
-pub(super) fn decoded(bytes: Vec<u8>) -> Result<String, String> {
-    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
-    if is_malformed || text.contains('\0') {
-        return Err("it is not text in UTF-8; save it with that encoding".to_owned());
+pub(super) fn decoded(bytes: &[u8]) -> Result<String, String> {
+    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(bytes);
+    let wrong = text
+        .lines()
+        .position(|line| line.contains('\0') || (is_malformed && line.contains('\u{fffd}')));
+    match wrong {
+        Some(at) => Err(format!(
+            "line {} is not text in UTF-8; save the file with that encoding",
+            at + 1
+        )),
+        None => Ok(text.into_owned()),
     }
-    Ok(text.into_owned())
 }
 
-/// Reads TOML. A line that is not TOML is mended if its meaning is certain.
-///
 /// # Errors
-/// The text is not valid (exit code 2).
+/// The text is not TOML (exit code 2). The message has the line.
 pub(super) fn table(text: &str) -> Result<Table> {
-    let mut text = match text.contains('\n') {
-        true => text.to_owned(),
-        false => text.replace('\r', "\n"),
-    };
-    let mut tries = 0..MAX_MENDED;
-    loop {
-        let error = match text.parse::<Table>() {
-            Ok(table) => return Ok(table),
-            Err(error) => error,
-        };
+    let text = with_quotes(text);
+    text.parse().map_err(|error: toml::de::Error| {
         let at = text.floor_char_boundary(error.span().map_or(0, |span| span.start));
-        let start = text[..at].rfind('\n').map_or(0, |end| end + 1);
-        let end = text[at..].find(['\r', '\n']).map_or(text.len(), |rest| at + rest);
-        let line = &text[start..end];
-        match tries.next().and_then(|_| mended(line)).filter(|new| new != line) {
-            Some(new) => text.replace_range(start..end, &new),
-            None => {
-                let is_digit = |byte: &u8| byte.is_ascii_digit();
-                let has_comma = |three: &[u8]| is_digit(&three[0]) && three[1] == b',' && is_digit(&three[2]);
-                let advice = match line.contains('\\') {
-                    true => "Write a path with / instead of \\, or put it between single quotes.",
-                    false if line.as_bytes().windows(3).any(has_comma) => "Write a point before decimals, not a comma.",
-                    false => "",
-                };
-                return Err(usage(format!("the run file is not valid TOML: {error}{advice}")));
-            }
+        let line = text.lines().nth(text[..at].matches('\n').count());
+        let advice = advice_on(line.unwrap_or_default());
+        usage(format!("the run file is not valid TOML: {error}{advice}"))
+    })
+}
+
+/// Puts quotes around values such as `500M`. The book allows them, and TOML does not.
+fn with_quotes(text: &str) -> String {
+    let is_readable = |value: &str| {
+        let is_number = typed::number(value.trim_end_matches('%')).is_ok();
+        is_number || typed::seconds(value, 1.0).is_ok() || typed::bytes(value).is_ok() || flag(value).is_some()
+    };
+    let is_bare = |token: &&Token| matches!(token.kind(), TokenKind::Atom | TokenKind::Dot | TokenKind::Whitespace);
+    let tokens = Vec::from_iter(Source::new(text).lex());
+    let (mut quoted, mut copied) = (String::new(), 0);
+    for after_equals in tokens.split(|token| token.kind() == TokenKind::Equals).skip(1) {
+        let Some(last) = after_equals.iter().take_while(is_bare).last() else {
+            continue;
+        };
+        let (start, end) = (after_equals[0].span().start(), last.span().end());
+        let value = text[start..end].trim();
+        if is_readable(value) && value.parse::<Value>().is_err() {
+            quoted += &format!("{} \"{value}\" ", &text[copied..start]);
+            copied = end;
         }
     }
+    quoted + &text[copied..]
 }
 
-/// Returns a line with the quotation marks and blanks of TOML, or with quotes around a value such as `500M`. The fence
-/// around a code block of Markdown becomes an empty line.
-fn mended(line: &str) -> Option<String> {
-    if line.starts_with("```") {
-        return Some(String::new());
+/// Says how to mend a line that is not TOML, if it has a common mistake.
+fn advice_on(line: &str) -> &'static str {
+    let has_comma = |three: &[u8]| three[0].is_ascii_digit() && three[1] == b',' && three[2].is_ascii_digit();
+    if line.contains(['\u{201c}', '\u{201d}', '\u{201e}', '\u{a0}']) {
+        "Type the quotation marks and blanks of this line again, in an editor for plain text."
+    } else if line.contains('\\') {
+        "Write a path with / instead of \\, or put it between single quotes."
+    } else if line.as_bytes().windows(3).any(has_comma) {
+        "Write a point before decimals and _ between thousands, not a comma."
+    } else {
+        ""
     }
-    // From the first straight quote on, such characters may be meant.
-    let (start, rest) = line.split_at(line.find(['"', '\'']).unwrap_or(line.len()));
-    let plain = start
-        .replace(['\u{201c}', '\u{201d}', '\u{201e}'], "\"")
-        .replace('\u{a0}', " ");
-    if plain != start {
-        return Some(plain + rest);
-    }
-    let (key, value) = line.split_once('=')?;
-    let value = value.split('#').next()?.trim();
-    let is_value = typed::number(value.trim_end_matches('%')).is_ok()
-        || typed::seconds(value, 1.0).is_ok()
-        || typed::bytes(value).is_ok();
-    (is_value || flag(value).is_some()).then(|| format!("{key}= \"{value}\""))
 }
 
 /// Returns the value of `--set key=text`: TOML or, if it is not valid TOML, a string.
@@ -232,7 +230,7 @@ mod tests {
             (
                 "training.schedule.total_tokens",
                 "1500000000",
-                "1.5e9|1500M|1.5B|1,500,000,000|\"1.5G\"",
+                "1.5e9|1500M|1.5B|\"1,500,000,000\"|\"1.5G\"",
             ),
             ("training.optimizer.lr", "0.001", ".001|1E-3|\"1e-3\""),
             ("training.recompute", "true", "True|yes|\"true\""),
@@ -273,16 +271,33 @@ mod tests {
             utf16(u16::to_le_bytes),
             utf16(u16::to_be_bytes),
             format!("\u{feff}{text}").replace('\n', "\r\n").into(),
-            text.replace('\n', "\r").into(),
-            format!("```toml\n{text}```").replace(' ', "\u{a0}").into(),
-            text.replacen('"', "\u{201c}", 1)
-                .replace('"', "\u{201d}")
-                .replace(' ', "\u{a0}")
-                .into(),
         ] {
-            assert_eq!(run(&decoded(bytes).unwrap(), &[]), run(text, &[]));
+            let bytes: Vec<u8> = bytes;
+            assert_eq!(run(&decoded(&bytes).unwrap(), &[]), run(text, &[]));
         }
-        assert!(decoded(b"name = \"caf\xe9\"".to_vec()).unwrap_err().contains("UTF-8"));
+        let latin = decoded(b"seed = 1\r\nname = \"caf\xe9\"").unwrap_err();
+        assert!(latin.starts_with("line 2 is not text in UTF-8"), "{latin}");
+    }
+
+    #[test]
+    fn a_broken_file_is_refused_with_its_line() {
+        for (line, words) in [
+            ("name = \u{201c}plays\u{201d}", "quotation marks"),
+            ("```", "```"),
+            ("seed = 1,000", "not a comma"),
+            ("seed = 7up", "7up"),
+            ("stream_first_bytes = 1", "duplicate key"),
+        ] {
+            let message = refused(&format!("stream_first_bytes = 10GiB\r\n\r\n{line}\r\n"), &[]);
+            assert!(message.contains("line 3") && message.contains(words), "{message}");
+        }
+    }
+
+    #[test]
+    fn only_bare_values_get_quotes() {
+        let text = "a = { b = 1.5k, c = 0x1B }\nd = '''\ne = 5M\n''' # f = 5M\ng = 90 min";
+        let meant = "a = { b = '1.5k', c = 27 }\nd = \"e = 5M\\n\"\ng = '90 min'";
+        assert_eq!(table(text).unwrap(), meant.parse().unwrap());
     }
 
     #[test]
