@@ -12,9 +12,9 @@ use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
 
 use clap::builder::{PathBufValueParser, PossibleValue, TypedValueParser, ValueParser};
-use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgMatches, Command};
-use coordinatorless::ticket::{self, Ticket};
+use coordinatorless::ticket;
 
 use crate::output::{Bytes, complain};
 use crate::typed;
@@ -24,16 +24,8 @@ use crate::typed;
 /// # Errors
 /// The arguments are wrong, or ask for help.
 pub fn read(program: Command, words: impl IntoIterator<Item = OsString>) -> Result<ArgMatches, clap::Error> {
-    let (mut program, words) = (lenient(program), Vec::from_iter(words));
-    let read = program.try_get_matches_from_mut(&words).or_else(|error| {
-        if !matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidValue) {
-            return Err(error);
-        }
-        let mut others = readings(&words).into_iter();
-        others
-            .find_map(|words| program.try_get_matches_from_mut(words).ok())
-            .ok_or(error)
-    });
+    let words = Vec::from_iter(words);
+    let read = lenient(program).try_get_matches_from(&words);
     read.map_err(|error| without_pass(error, &words))
 }
 
@@ -58,39 +50,6 @@ fn without_pass(mut error: clap::Error, words: &[OsString]) -> clap::Error {
         }
     }
     error
-}
-
-/// Returns what a user may have meant by a command line that is wrong as it stands.
-fn readings(words: &[OsString]) -> Vec<Vec<OsString>> {
-    let word = |at: usize| words.get(at).and_then(|word| word.to_str());
-    let replaced = |from: usize, to: usize, by: String| [&words[..from], &[by.into()], &words[to..]].concat();
-    let mut all = Vec::new();
-    if let Some((at, text)) = (1..words.len()).find_map(|at| Some((at, word(at).filter(|word| is_text(word))?))) {
-        if let Some(option) = word(at - 1).filter(|option| option.starts_with("--") && !option.contains('=')) {
-            all.push(replaced(at - 1, at + 1, format!("{option}={text}")));
-        }
-        all.push([&words[..at], &words[at + 1..], &["--".into(), text.into()]].concat());
-    }
-    // A shell splits a wrapped ticket into several words.
-    let is_piece = |at: &usize| word(*at).is_some_and(|word| !word.starts_with('-'));
-    let begins = |at: &usize| word(*at).is_some_and(ticket::is_mentioned);
-    if let Some(start) = (1..words.len()).find(begins) {
-        let pieces: Vec<&str> = (start..words.len()).take_while(is_piece).filter_map(word).collect();
-        let whole = ticket::unwrapped(&pieces.join(" "));
-        // A word that is no part of the ticket stays an error.
-        let letters = pieces.concat().bytes().filter(u8::is_ascii_alphanumeric).count();
-        if letters == whole.len() && whole.parse::<Ticket>().is_ok() {
-            all.push(replaced(start, start + pieces.len(), whole));
-        }
-    }
-    all
-}
-
-/// Returns whether a word begins with a dash, but is a text and no mistyped option or negative number.
-fn is_text(word: &str) -> bool {
-    let name = word.split('=').next().unwrap_or(word).trim_start_matches('-');
-    let is_name = name.starts_with(|c: char| c.is_ascii_alphanumeric()) && !name.contains(char::is_whitespace);
-    word.starts_with('-') && !["-", "--"].contains(&word) && !is_name
 }
 
 fn lenient(command: Command) -> Command {
@@ -242,7 +201,7 @@ fn from_home(path: PathBuf) -> PathBuf {
 mod tests {
     use clap::{CommandFactory, FromArgMatches, Parser};
 
-    use coordinatorless::ticket::PeerAddr;
+    use coordinatorless::ticket::{PeerAddr, Ticket};
     use coordinatorless::types::{Hash, PeerId, Round, RunId};
 
     use super::*;
@@ -258,8 +217,6 @@ mod tests {
         max_upload: Option<Bytes>,
         #[arg(long)]
         dir: Option<PathBuf>,
-        #[arg(long)]
-        separator: Option<String>,
         #[arg(long)]
         json: bool,
         #[arg(long)]
@@ -297,18 +254,14 @@ mod tests {
     }
 
     #[test]
-    fn a_text_may_begin_with_a_dash_but_a_mistyped_option_is_no_text() {
-        for text in ["- one more thing", "-5 degrees", "--- a title", "--and then"] {
-            assert_eq!(line(&["--json", text, "--rounds", "1"]).unwrap().prompt.unwrap(), text);
-        }
-        assert_eq!(line(&["--separator", "---"]).unwrap().separator.unwrap(), "---");
-        for mistyped in ["--jsno", "-j", "--separatr=a b"] {
-            assert!(line(&[mistyped]).unwrap_err().contains("unexpected argument"));
-        }
+    fn a_text_that_begins_with_a_dash_gets_the_advice_to_follow_two_dashes() {
+        let message = line(&["- one more thing"]).unwrap_err();
+        assert!(message.contains("use '-- "), "{message}");
+        assert_eq!(line(&["--json", "--", "- a"]).unwrap().prompt.unwrap(), "- a");
     }
 
     #[test]
-    fn a_wrapped_ticket_is_read_as_one_word_or_as_several() {
+    fn a_wrapped_ticket_is_read_as_one_word() {
         // These bytes are the base point of Ed25519, and so a valid id.
         let id = PeerId(std::array::from_fn(|at| if at == 0 { 0x58 } else { 0x66 }));
         let ticket = Ticket {
@@ -322,12 +275,8 @@ mod tests {
         }
         .to_string();
         let (first, second) = ticket.split_at(76);
-        for words in [
-            &["--ticket", &format!("{first}\n> {second}")][..],
-            &["--ticket", first, &second[..9], &second[9..], "--json"],
-        ] {
-            assert_eq!(line(words).unwrap().ticket.unwrap(), ticket);
-        }
+        let wrapped = format!("{first}\n> {second}");
+        assert_eq!(line(&["--ticket", &wrapped]).unwrap().ticket.unwrap(), ticket);
         assert!(line(&[&ticket, "peer"]).unwrap_err().contains("unexpected argument"));
     }
 }

@@ -94,9 +94,7 @@ pub fn number(text: &str) -> Result<String, String> {
     let read = || {
         let (number, unit) = Decimal::at_start(text)?;
         let number = number.times(match unit.to_ascii_lowercase().as_str() {
-            "million" => 1_000_000,
-            "b" | "bn" | "billion" => 1_000_000_000,
-            "trillion" => 1_000_000_000_000,
+            "b" => 1_000_000_000,
             prefix => factor(prefix)?,
         })?;
         match number.whole() {
@@ -116,30 +114,13 @@ pub fn may_be_thousands(text: &str) -> bool {
 
 /// Reads a time in seconds. A number without a unit counts `unit` seconds.
 pub fn seconds(text: &str, unit: f64) -> Result<f64, String> {
-    let read = || {
-        let (mut total, mut rest) = (0.0, text);
-        loop {
-            let (number, after) = Decimal::at_start(rest).filter(|_| !text.contains(','))?;
-            let (name, after) = after.split_at(after.find(|c: char| !c.is_alphabetic()).unwrap_or(after.len()));
-            total += match name.to_ascii_lowercase().as_str() {
-                "" if rest == text => number.float() * unit,
-                "ms" => number.float() / 1000.0,
-                "s" | "sec" | "secs" | "second" | "seconds" => number.float(),
-                "m" | "min" | "mins" | "minute" | "minutes" => number.float() * 60.0,
-                "h" | "hr" | "hrs" | "hour" | "hours" => number.float() * 3600.0,
-                "d" | "day" | "days" => number.float() * 86_400.0,
-                _ => return None,
-            };
-            rest = after.trim();
-            if rest.is_empty() {
-                return total.is_finite().then_some(total);
-            }
-            if !rest.starts_with(|c: char| c.is_ascii_digit()) {
-                return None;
-            }
-        }
+    let secs = match Decimal::at_start(text) {
+        _ if text.contains(',') => None,
+        Some((number, "")) => Some(number.float() * unit).filter(|secs| secs.is_finite()),
+        // To `humantime`, a capital `M` would be a month.
+        _ => (humantime::parse_duration(&text.to_lowercase()).ok()).map(|time| time.as_secs_f64()),
     };
-    read().ok_or_else(|| format!("{text:?} is not a time; write for example 90s, 1.5min or 1h30m"))
+    secs.ok_or_else(|| format!("{text:?} is not a time; write for example 90s, 1.5min or 1h30m"))
 }
 
 /// Reads a number of bytes, or of bytes per second. A size such as `10Gb` means bytes, since nobody measures a disk in
@@ -153,6 +134,7 @@ pub fn rate(text: &str) -> Result<u64, String> {
     amount(text, true)
 }
 
+/// The crate `bytesize` reads neither bits nor `1e9`, which the book allows.
 fn amount(text: &str, is_rate: bool) -> Result<u64, String> {
     let read = || {
         let (number, unit) = Decimal::at_start(text)?;
@@ -197,7 +179,7 @@ mod tests {
         for (expected, forms) in [
             (
                 "1000000000",
-                "1e9|1E+9|1B|1G|1000M|1_000_000_000|1,000,000,000|1 000 000 000|1 billion",
+                "1e9|1E+9|1B|1G|1000M|1_000_000_000|1,000,000,000|1 000 000 000",
             ),
             ("1500", "1.5k|1,500|1500.0|+1500|1'500"),
             ("4096", "4Ki"),
@@ -242,12 +224,12 @@ mod tests {
             "1h30m",
             "1 hour 30 minutes",
             "5400000ms",
-            "5_400s",
+            "90M",
         ] {
             assert_eq!(seconds(form, 1.0), Ok(5400.0), "{form}");
         }
         assert_eq!(seconds("1.5", 3600.0), Ok(5400.0));
-        for wrong in ["", "h", "1h30", "1,500", "1:30", "1h-5m", "5 weeks"] {
+        for wrong in ["", "h", "1h30", "1,500", "1:30", "1h-5m", "5 moons"] {
             assert!(seconds(wrong, 1.0).is_err(), "{wrong}");
         }
     }

@@ -57,7 +57,12 @@ pub enum DataCommand {
         #[arg(long, value_name = "NAME")]
         column: Option<String>,
         /// Text between two documents in one file; \n is a line break. Empty: each file is one document.
-        #[arg(long, default_value = "<|endoftext|>", value_name = "TEXT")]
+        #[arg(
+            long,
+            default_value = "<|endoftext|>",
+            value_name = "TEXT",
+            allow_hyphen_values = true
+        )]
         separator: String,
         /// Leave out what cannot be used, instead of stopping.
         #[arg(long)]

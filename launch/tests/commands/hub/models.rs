@@ -55,7 +55,12 @@ fn succeeds(mut command: Command) -> Vec<u8> {
 fn only_the_weights_of_a_supported_model_are_downloaded_and_they_open_without_the_hub() {
     let home = tempfile::tempdir().unwrap();
     let hub = server();
-    let eval = |model| hub.murmur(home.path(), &["eval", "--device", "cpu", "--model", model, "- a text"]);
+    let eval = |model| {
+        hub.murmur(
+            home.path(),
+            &["eval", "--device", "cpu", "--model", model, "--", "- a text"],
+        )
+    };
     let plan = || hub.murmur(home.path(), &["plan", "small", "--set", "model={from='hf://a/b'}"]);
     fails(plan(), 2, &["has not been downloaded", "--set model.from=FOLDER"]);
     assert_eq!(hub.asked(""), 0);
