@@ -59,7 +59,11 @@ pub mod internal {
     pub use crate::chain::deciders::Deciders;
 
     pub use crate::chain::leaves::{SAMPLED_VERDICT_ROUNDS, sample_size};
+    pub use crate::chain::open::places::SEASON_SHARE;
+    pub use crate::chain::open::trust::open_window;
     pub use crate::chain::roster::MAX_GATHERED;
+    pub use crate::chain::scale::next_quota;
     pub use crate::chain::validators::Validators;
+    pub use crate::chain::validators::budget::{AuditBudget, Bid, Exposure, WHOLE, escrow_rounds};
     pub use crate::config::is_public_url;
 }

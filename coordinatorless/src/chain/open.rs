@@ -15,5 +15,5 @@
 mod accounts;
 pub(crate) mod places;
 pub(super) mod schedule;
-pub(super) mod trust;
+pub(crate) mod trust;
 pub(super) mod waivers;

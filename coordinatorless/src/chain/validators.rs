@@ -13,6 +13,7 @@
 //! | `openings` | what follows if a member does not open a round |
 //! | `disputes` | who decides an accusation |
 
+pub(crate) mod budget;
 mod disputes;
 pub(super) mod escrow;
 mod list;

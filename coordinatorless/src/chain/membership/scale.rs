@@ -26,7 +26,7 @@ pub fn size_for(members: u64) -> u64 {
 }
 
 /// Returns the batches that a member may try after it has `delivered` so many: a quarter more.
-pub(in crate::chain) fn next_quota(delivered: u64) -> u64 {
+pub fn next_quota(delivered: u64) -> u64 {
     delivered.saturating_add(delivered / 4 + 1)
 }
 

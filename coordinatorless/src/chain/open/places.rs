@@ -40,7 +40,7 @@ pub(crate) const MAX_APPLICATIONS: usize = 256;
 /// A request for a test is valid for so many rounds. An older one is from a peer that is still catching up.
 const REQUEST_ROUNDS: u64 = 8;
 /// A stranger needs no test if it has worked in so many rounds of the weight window.
-const SEASON_SHARE: u64 = 4;
+pub const SEASON_SHARE: u64 = 4;
 /// A newcomer's round is at most this many times as large as most voters' rounds, or they could not audit it in time.
 const AUDITABLE: u64 = 2;
 /// Unconfirmed members share a quarter of the batches only if the others deliver at least this many full quotas.

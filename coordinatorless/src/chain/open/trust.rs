@@ -12,6 +12,11 @@ use crate::types::*;
 /// The least number of rounds whose work gives weight in an open run.
 const OPEN_WINDOW: u64 = 64;
 
+/// Returns the weight window of a run with validators.
+pub fn open_window(config: &RunConfig) -> u64 {
+    config.membership.weight_window.max(OPEN_WINDOW)
+}
+
 /// The data that an open run keeps about its members besides [`Member`].
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Efforts {
@@ -53,8 +58,11 @@ impl ChainState {
 
     /// The number of rounds whose work gives weight.
     pub fn weight_window(&self, config: &RunConfig) -> u64 {
-        let least = if self.has_validators() { OPEN_WINDOW } else { 0 };
-        config.membership.weight_window.max(least)
+        if self.has_validators() {
+            open_window(config)
+        } else {
+            config.membership.weight_window
+        }
     }
 
     /// Lets an open run trust a member from now on. Does nothing in other runs.

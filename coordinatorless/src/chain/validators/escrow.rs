@@ -14,22 +14,16 @@
 //! and a lot decides which new keys wait. So a flood of keys delays newcomers, but leaves the other half to those that have worked.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::Validators;
+use super::budget::{AuditBudget, Bid, Exposure, WHOLE, WHOLE_BITS, escrow_rounds};
 use crate::chain::checks::open_audits::{AuditableRound, Claim};
 use crate::chain::state::ChainState;
 use crate::config::RunConfig;
 use crate::types::*;
-
-const WHOLE_BITS: u32 = 20;
-
-/// The number that stands for a chance or a share of 1.
-const WHOLE: u128 = 1 << WHOLE_BITS;
-
-/// Points count as escrow from this many rounds after their work on.
-pub(super) const ESCROW_AGE: u64 = 2;
 
 /// The audits of one round that can still be audited.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
@@ -73,10 +67,11 @@ impl Validators<'_> {
         let (rewards, Some(account)) = (&config.rewards, self.0.ledger.get(id)) else {
             return 0;
         };
-        let last_conviction = round.0 + 2 * config.verification.verdict_rounds;
-        let is_at_stake =
-            |earned: u64| earned + ESCROW_AGE <= round.0 && earned + rewards.vesting_rounds > last_conviction;
-        let at_stake = account.provisional.iter().filter(|grant| is_at_stake(grant.round.0));
+        let rounds = escrow_rounds(config, round);
+        let at_stake = account
+            .provisional
+            .iter()
+            .filter(|grant| rounds.contains(&grant.round.0));
         let points = at_stake.fold(0_u128, |sum, grant| sum.saturating_add(grant.points));
         // A point is a billion operations.
         let tokens = points.saturating_mul(10_u128.pow(9)) / u128::from(rewards.flops_per_token);
@@ -88,27 +83,17 @@ impl Validators<'_> {
         !self.ids().eq([*id])
     }
 
-    /// The least chance with which each validator replays a claim of so many tokens.
-    fn chance(self, tokens: u128, escrow: u128) -> u128 {
-        let honest = self.count() as u128 / 3 + 1;
-        (tokens * WHOLE).div_ceil((honest * escrow + tokens).max(1))
-    }
-
-    /// The tokens that each validator may expect to replay, times [`WHOLE`]. A batch has `batch` tokens.
-    fn budget(self, config: &RunConfig, batch: u128) -> u128 {
-        u128::from(self.audit_steps(config)) * batch * WHOLE
+    fn budget(self, config: &RunConfig, batch_tokens: u64) -> AuditBudget {
+        AuditBudget {
+            validators: self.count(),
+            steps: self.audit_steps(config),
+            batch_tokens,
+        }
     }
 
     /// Lowers the next round's quotas until their audits fit the budget. Drops the members that must wait, and convicted validators.
     pub(in crate::chain) fn limit_quotas(self, config: &RunConfig, quotas: &mut Vec<(PeerId, u64)>) {
         let (chain, round) = (self.0, self.0.agreed.round.next());
-        let batch = u128::from(chain.batch_tokens(config));
-        let budget = self.budget(config, batch);
-        let load = |batches: u64, escrow: u128| {
-            let tokens = u128::from(batches) * batch;
-            tokens * self.chance(tokens, escrow)
-        };
-
         quotas.retain(|(id, _)| !chain.is_convicted(id));
         let audited = quotas.iter().filter(|(id, _)| self.can_audit(id));
         let mut line: Vec<(PeerId, u64, u128)> = audited
@@ -129,29 +114,20 @@ impl Validators<'_> {
                 lot,
             )
         });
-        let mut used = 0;
-        line.retain(|(id, _, escrow)| {
-            let is_validator = Validators::include(chain, id);
-            let has_turn = is_validator || 2 * used < budget;
-            used += u128::from(has_turn && !is_validator) * load(1, *escrow);
-            has_turn
-        });
-
-        let allowed =
-            |quota: u64, escrow: u128, share: u128| u128::from(quota).min(1 + escrow * share / (batch * WHOLE)) as u64;
-        let share = largest(WHOLE, |share| {
-            let loads = line
-                .iter()
-                .map(|(_, quota, escrow)| load(allowed(*quota, *escrow, share), *escrow));
-            loads.sum::<u128>() <= budget
-        });
-        line.sort_unstable();
-        quotas.retain_mut(|(id, quota)| match line.binary_search_by_key(id, |(id, ..)| *id) {
-            Ok(at) => {
-                *quota = allowed(*quota, line[at].2, share);
+        let bids = Vec::from_iter(line.iter().map(|(id, quota, escrow)| Bid {
+            quota: *quota,
+            escrow: *escrow,
+            is_validator: Validators::include(chain, id),
+        }));
+        let allowed = self.budget(config, chain.batch_tokens(config)).quotas(&bids);
+        let allowed = BTreeMap::from_iter(line.iter().map(|(id, ..)| *id).zip(allowed));
+        quotas.retain_mut(|(id, quota)| match allowed.get(id) {
+            Some(Some(batches)) => {
+                *quota = *batches;
                 true
             }
-            Err(_) => !self.can_audit(id),
+            Some(None) => false,
+            None => true,
         });
     }
 
@@ -160,27 +136,18 @@ impl Validators<'_> {
         let Some((all, last)) = Validators::of(chain).zip(chain.agreed.auditable_rounds.last()) else {
             return;
         };
-        let least = |claim: &Claim| all.chance(claim.tokens.into(), all.escrow(config, &claim.member, last.round));
-        let least: Vec<u128> = last.work.iter().map(least).collect();
-        let budget = all.budget(config, chain.charter().batch_tokens(config, last.round).into());
-        let usual = WHOLE * u128::from(config.verification.audit_permille) / (1000 * all.count() as u128);
-        let floor = largest(usual, |floor| {
-            let audited = last
-                .work
-                .iter()
-                .zip(&least)
-                .filter(|(claim, _)| all.can_audit(&claim.member));
-            audited
-                .map(|(claim, least)| u128::from(claim.tokens) * floor.max(*least))
-                .sum::<u128>()
-                <= budget
-        });
+        let claims = Vec::from_iter(last.work.iter().map(|claim| Exposure {
+            tokens: claim.tokens,
+            escrow: all.escrow(config, &claim.member, last.round),
+            is_audited: all.can_audit(&claim.member),
+        }));
+        let budget = all.budget(config, chain.charter().batch_tokens(config, last.round));
 
         let mut plans = chain.ledger.audit_plans().unwrap_or_default();
         plans.retain(|plan| chain.auditable(plan.round).is_some());
         plans.push(AuditPlan {
             round: last.round,
-            chances: least.into_iter().map(|least| least.max(floor) as u32).collect(),
+            chances: budget.chances(config.verification.audit_permille, &claims),
             unopened: Vec::new(),
         });
         chain.ledger.set_audit_plans(&plans);
@@ -202,17 +169,4 @@ impl Validators<'_> {
             .map(|(claim, chance)| auditors(claim) as f64 * f64::from(chance));
         each.sum::<f64>() / WHOLE as f64
     }
-}
-
-/// Returns the largest number up to `most` that `fits`, or 0. Smaller numbers must fit if a larger one does.
-fn largest(most: u128, fits: impl Fn(u128) -> bool) -> u128 {
-    if fits(most) {
-        return most;
-    }
-    let (mut low, mut high) = (0, most);
-    while high - low > 1 {
-        let middle = low.midpoint(high);
-        (low, high) = if fits(middle) { (middle, high) } else { (low, middle) };
-    }
-    low
 }

@@ -5,7 +5,7 @@
 //! If more than a third report that, the round is unpaid. Nobody has an excuse, and nobody loses earlier points.
 
 use super::Validators;
-use super::escrow::ESCROW_AGE;
+use super::budget::ESCROW_AGE;
 use crate::chain::checks::audits::{strike, trace_request_deadline};
 use crate::chain::membership::members::Member;
 use crate::chain::state::ChainState;
