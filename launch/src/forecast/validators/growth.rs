@@ -1,20 +1,20 @@
 //! Plays the growth of the members' steps under the validators' budget (R55), round by round.
 //!
-//! It follows `validators/escrow.rs` and `open/places.rs` in `coordinatorless/src/chain`, and a test holds it against the
-//! simulator. All members come at once, and stay. Work and escrow are counted in steps.
+//! It calls the chain's rules for escrow and quotas, and a test holds it against the simulator. All members come at once,
+//! and stay. Work is counted in steps.
+
+use std::ops::Range;
 
 use coordinatorless::config::RunConfig;
+use coordinatorless::internal::{
+    AuditBudget, Bid, Exposure, SEASON_SHARE, WHOLE, escrow_rounds, next_quota, open_window,
+};
+use coordinatorless::types::Round;
 
 use crate::forecast::steps::{CardSteps, Steps};
 
-/// Work counts as escrow from so many rounds later on.
-const ESCROW_AGE: usize = 2;
-/// A stranger that has worked in so many rounds gets at most its work of four times as many, divided by this number (R38).
-const SEASON: usize = 16;
 /// The last of at most so many rounds stands for the rest of the run.
 const MOST_ROUNDS: usize = 2000;
-/// The search for the share of escrow halves its interval so many times.
-const HALVINGS: usize = 20;
 
 pub struct Growth {
     pub validators: usize,
@@ -65,14 +65,8 @@ impl Growth {
 
         let rest = ((goal - done) / last.steps).ceil().max(0.0);
         let (rounds, secs) = (crowd.round as f64 + rest, secs + rest * round_secs(last));
-        let free = crowd.with_steps(
-            &crowd
-                .members
-                .iter()
-                .map(|one| one.card.steps as f64)
-                .collect::<Vec<_>>(),
-            last.replays,
-        );
+        let unlimited = Vec::from_iter(crowd.members.iter().map(|one| one.card.steps));
+        let free = crowd.with_steps(&unlimited, last.replays);
         let free_rounds = (goal / free.steps).ceil();
         let length = all_steps.map(|_| Length {
             rounds: rounds as u64,
@@ -81,8 +75,8 @@ impl Growth {
             extra_time: (secs / (free_rounds * round_secs(free)) - 1.0).max(0.0),
         });
         Self {
-            validators: crowd.validators,
-            audit_steps: crowd.budget as u64,
+            validators: crowd.budget.validators,
+            audit_steps: crowd.budget.steps,
             full_steps_round,
             last_step_share: last.share,
             audit_secs: (free.busy_secs.max(opening_secs) - cards.longest_secs()).max(0.0),
@@ -106,21 +100,26 @@ pub(super) struct Played {
 struct Member<'a> {
     card: &'a CardSteps,
     /// The sum of its steps before each round, from round 1 on.
-    worked: Vec<f64>,
-    worked_rounds: usize,
-    most_steps: f64,
+    worked: Vec<u64>,
+    worked_rounds: u64,
+    most_steps: u64,
 }
 
 impl Member<'_> {
-    /// Returns the steps that an open run allows a stranger. They grow by a quarter in a round at most.
-    fn quota(&self) -> f64 {
-        let grown = (self.card.steps as f64).min((1.25 * self.most_steps).floor() + 1.0);
-        if self.worked_rounds < SEASON {
+    /// Returns the steps that an open run allows a stranger (R38). `window` is the run's weight window.
+    fn quota(&self, window: u64) -> u64 {
+        let (grown, season) = (self.card.steps.min(next_quota(self.most_steps)), window / SEASON_SHARE);
+        if self.worked_rounds < season {
             return grown;
         }
-        let now = self.worked.len() - 1;
-        let recent = self.worked[now] - self.worked[now.saturating_sub(4 * SEASON)];
-        grown.min((recent / SEASON as f64).floor().max(1.0))
+        let next = self.worked.len() as u64;
+        grown.min((self.steps_in(next.saturating_sub(window)..next) / season).max(1))
+    }
+
+    /// Returns the member's steps in these past rounds.
+    fn steps_in(&self, rounds: Range<u64>) -> u64 {
+        let before = |round: u64| self.worked[round.saturating_sub(1) as usize];
+        before(rounds.end) - before(rounds.start.min(rounds.end))
     }
 }
 
@@ -128,8 +127,7 @@ impl Member<'_> {
 pub(super) struct Crowd<'a> {
     config: &'a RunConfig,
     members: Vec<Member<'a>>,
-    validators: usize,
-    budget: f64,
+    budget: AuditBudget,
     /// The number of played rounds.
     round: usize,
 }
@@ -139,9 +137,9 @@ impl<'a> Crowd<'a> {
         let (validators, cards) = (validators.min(members), cards.all());
         let member = |at: usize| Member {
             card: &cards[if at < validators { 0 } else { at * cards.len() / members }],
-            worked: vec![0.0],
+            worked: vec![0],
             worked_rounds: 0,
-            most_steps: 0.0,
+            most_steps: 0,
         };
         // The lot mixes the cards of the keys that wait.
         let mut order = Vec::from_iter(0..members);
@@ -149,29 +147,29 @@ impl<'a> Crowd<'a> {
         Self {
             config,
             members: order.into_iter().map(member).collect(),
-            validators,
-            budget: observer::validators::audit_steps(config) as f64,
+            budget: AuditBudget {
+                validators,
+                steps: observer::validators::audit_steps(config),
+                batch_tokens: config.data.batch_tokens(),
+            },
             round: 0,
         }
     }
 
     pub fn play(&mut self) -> Played {
-        let escrows = Vec::from_iter(self.members.iter().map(|member| self.escrow(member)));
+        let at_stake = escrow_rounds(self.config, Round(self.round as u64 + 1));
+        let escrow =
+            |member: &Member<'_>| u128::from(member.steps_in(at_stake.clone())) * u128::from(self.budget.batch_tokens);
+        let escrows = Vec::from_iter(self.members.iter().map(escrow));
         let mut steps = self.assign(&escrows);
-        let usual = f64::from(self.config.verification.audit_permille) / 1000.0 / self.validators as f64;
-        // The first validator stands for all, and does not audit itself.
-        let others = steps.iter().zip(&escrows).skip(1);
-        let replays: f64 = others
-            .map(|(steps, escrow)| self.load(*steps, *escrow).max(usual * steps))
-            .sum();
-        let played = self.with_steps(&steps, replays.min(self.budget));
+        let played = self.with_steps(&steps, self.replays(&steps, &escrows));
 
-        let spare = self.spare_steps(played.replays);
-        steps[..self.validators]
-            .iter_mut()
-            .for_each(|steps| *steps = steps.min(spare));
+        let spare = self.spare_steps(played.replays) as u64;
+        for steps in &mut steps[..self.budget.validators] {
+            *steps = spare.min(*steps);
+        }
         for (member, steps) in self.members.iter_mut().zip(steps) {
-            member.worked_rounds += usize::from(steps > 0.0);
+            member.worked_rounds += u64::from(steps > 0);
             member.worked.push(member.worked[self.round] + steps);
             member.most_steps = member.most_steps.max(steps);
         }
@@ -180,16 +178,17 @@ impl<'a> Crowd<'a> {
     }
 
     /// Returns the round in which the members get these `steps`. Validators train in the time that their `replays` leave.
-    fn with_steps(&self, steps: &[f64], replays: f64) -> Played {
+    fn with_steps(&self, steps: &[u64], replays: f64) -> Played {
         let mut played = Played {
             replays,
-            share: steps.iter().sum::<f64>() / self.members.iter().map(|one| one.card.steps as f64).sum::<f64>(),
+            share: steps.iter().sum::<u64>() as f64 / self.members.iter().map(|one| one.card.steps as f64).sum::<f64>(),
             ..Played::default()
         };
         for (at, (member, steps)) in self.members.iter().zip(steps).enumerate() {
-            let (trained, replayed) = match at < self.validators {
+            let steps = *steps as f64;
+            let (trained, replayed) = match at < self.budget.validators {
                 true => (steps.min(self.spare_steps(replays)), replays),
-                false => (*steps, 0.0),
+                false => (steps, 0.0),
             };
             played.steps += trained;
             played.busy_secs = played.busy_secs.max((trained + replayed) * member.card.step_secs);
@@ -201,60 +200,42 @@ impl<'a> Crowd<'a> {
         (self.config.timing.train_secs / self.members[0].card.step_secs - replays).max(1.0)
     }
 
-    /// Returns the work that cannot vest before the last dispute over the next round ends.
-    fn escrow(&self, member: &Member<'_>) -> f64 {
-        let (next, rewards) = (self.round + 1, &self.config.rewards);
-        let last_conviction = next + 2 * self.config.verification.verdict_rounds as usize;
-        let newest = next.saturating_sub(ESCROW_AGE);
-        let vested = last_conviction
-            .saturating_sub(rewards.vesting_rounds as usize)
-            .min(newest);
-        member.worked[newest] - member.worked[vested]
+    /// Returns the position of the first member that a validator audits. Nobody audits a sole validator.
+    fn first_audited(&self) -> usize {
+        usize::from(self.budget.validators == 1)
     }
 
-    /// Returns the steps that each validator expects to replay of a claim.
-    fn load(&self, steps: f64, escrow: f64) -> f64 {
-        let honest = (self.validators / 3 + 1) as f64;
-        steps * steps / (honest * escrow + steps).max(1.0)
-    }
-
-    /// Returns each member's steps: one, plus the largest share of its escrow that the budget allows.
-    fn assign(&self, escrows: &[f64]) -> Vec<f64> {
-        let (mut quotas, mut used) = (Vec::new(), 0.0);
-        for (at, (member, escrow)) in self.members.iter().zip(escrows).enumerate() {
-            if at < self.validators {
-                quotas.push(member.card.steps as f64);
-            } else if 2.0 * used < self.budget {
-                used += self.load(1.0, *escrow);
-                quotas.push(member.quota());
-            } else {
-                quotas.push(0.0);
+    /// Returns each member's steps in the next round.
+    fn assign(&self, escrows: &[u128]) -> Vec<u64> {
+        let window = open_window(self.config);
+        let bid = |at: usize| {
+            let (member, is_validator) = (&self.members[at], at < self.budget.validators);
+            Bid {
+                quota: if is_validator {
+                    member.card.steps
+                } else {
+                    member.quota(window)
+                },
+                escrow: escrows[at],
+                is_validator,
             }
-        }
-        // Nobody audits a sole validator.
-        let free = usize::from(self.validators == 1);
-        let allowed = |at: usize, share: f64| match at < free {
-            true => quotas[at],
-            false => quotas[at].min(1.0 + (share * escrows[at]).floor()),
         };
-        let fits = |share: f64| {
-            let loads = (free..quotas.len()).map(|at| self.load(allowed(at, share), escrows[at]));
-            loads.sum::<f64>() <= self.budget
-        };
-        let share = largest_share(fits);
-        (0..quotas.len()).map(|at| allowed(at, share)).collect()
+        let bids = Vec::from_iter((0..self.members.len()).map(bid));
+        let (free, audited) = bids.split_at(self.first_audited());
+        let limited = self.budget.quotas(audited).into_iter().map(Option::unwrap_or_default);
+        free.iter().map(|bid| bid.quota).chain(limited).collect()
     }
-}
 
-/// Returns the largest number up to 1 that `fits`, or 0.
-fn largest_share(fits: impl Fn(f64) -> bool) -> f64 {
-    if fits(1.0) {
-        return 1.0;
+    /// Returns the steps that a validator expects to replay. The first one stands for all, and does not audit itself.
+    fn replays(&self, steps: &[u64], escrows: &[u128]) -> f64 {
+        let claims = Vec::from_iter((0..steps.len()).map(|at| Exposure {
+            tokens: steps[at] * self.budget.batch_tokens,
+            escrow: escrows[at],
+            is_audited: at >= self.first_audited(),
+        }));
+        let chances = self.budget.chances(self.config.verification.audit_permille, &claims);
+        let others = steps.iter().zip(chances).skip(1);
+        let replays: f64 = others.map(|(steps, chance)| *steps as f64 * f64::from(chance)).sum();
+        (replays / WHOLE as f64).min(self.budget.steps as f64)
     }
-    let (mut low, mut high) = (0.0_f64, 1.0);
-    for _ in 0..HALVINGS {
-        let middle = low.midpoint(high);
-        (low, high) = if fits(middle) { (middle, high) } else { (low, middle) };
-    }
-    low
 }
