@@ -1,6 +1,6 @@
 //! Estimates a run's *token factor*: its tokens, divided by those with which one computer reaches the same loss.
 //!
-//! The constants for a new model are fitted to ten tiny runs (`launch/lab/results/crowds.md`) and to 63 published results,
+//! The constants are fitted to ten tiny runs (`launch/lab/results/crowds.md`) and to 63 published results,
 //! whose sources the same page lists. None of those ran Murmur's algorithm, and none covers fine-tuning.
 
 use trainer::codec::SparseCodec;
@@ -16,10 +16,6 @@ const SIZE_EXPONENT: f64 = 0.05;
 const LENGTH_EXPONENT: f64 = 0.34;
 /// The share of further tokens that a new model needs if a step of all members has the critical batch.
 const COST_OF_BATCH: f64 = 0.34;
-/// In the cautious factor, local steps add this share of the tokens, times the root of the members, in a run of the usual length.
-const CAUTIOUS_COST_OF_LOCAL_STEPS: f64 = 0.2;
-/// Beyond so many members, the cautious factor grows by a further root of the members.
-const CROWDED_FROM: f64 = 24.0;
 /// Compression doubles the tokens if a member sends only so many bytes for each parameter during the whole run.
 const DOUBLING_BYTES: f64 = 1.3;
 /// The share of further tokens for each unit of [`sum_noise`]. Sums have no accumulator, so further rounds do not lower it.
@@ -57,20 +53,7 @@ pub struct RunShape {
 
 impl RunShape {
     pub fn token_factor(&self) -> f64 {
-        match self.is_fine_tuning {
-            true => self.cautious_factor(),
-            false => self.factor_of_pretraining() * self.factor_of_exchange(),
-        }
-    }
-
-    /// Returns a factor that is fitted to tiny runs only, and charges the batch in full. It serves where no published result
-    /// does: for fine-tuning, and for choosing among Murmur's rounds. With the other fit, a crowd would get rounds half as long
-    /// again, and its model no sooner.
-    pub fn cautious_factor(&self) -> f64 {
-        let members = self.members as f64;
-        let local_steps = CAUTIOUS_COST_OF_LOCAL_STEPS * (members * self.length()).sqrt();
-        let crowding = (members / CROWDED_FROM).sqrt().max(1.0);
-        (1.0 + local_steps + self.batch()) * self.factor_of_exchange() * crowding
+        self.factor_of_local_steps() * self.factor_of_exchange()
     }
 
     fn factor_of_exchange(&self) -> f64 {
@@ -79,8 +62,8 @@ impl RunShape {
         (1.0 + compression) * (1.0 + sums)
     }
 
-    /// Returns the factor of a new model whose members exchange whole updates.
-    fn factor_of_pretraining(&self) -> f64 {
+    /// Returns the factor of a run whose members exchange whole updates.
+    fn factor_of_local_steps(&self) -> f64 {
         let effective_members = (self.members as f64 * self.evenness).max(1.0);
         let crowd = (effective_members - 1.0) / DOUBLING_MEMBERS;
         let smallness = (1e9 / self.params as f64).powf(SIZE_EXPONENT);
@@ -187,7 +170,7 @@ mod tests {
 
     #[test]
     fn the_median_estimate_is_within_15_percent_of_the_published_runs_with_muon() {
-        let ratio = |run: Published| shape_of(run).factor_of_pretraining() / run.4;
+        let ratio = |run: Published| shape_of(run).factor_of_local_steps() / run.4;
         let mut ratios = Vec::from(MULOCO.map(ratio));
         ratios.push(ratio(SIXTY_FOUR) / (1.0 + COST_OF_BATCH * shape_of(SIXTY_FOUR).batch()));
         ratios.sort_by(f64::total_cmp);
@@ -257,6 +240,6 @@ mod tests {
             evenness: 0.3,
             ..shape_of(MULOCO[5])
         };
-        assert_eq!(pair.factor_of_pretraining(), 1.0 + COST_OF_BATCH * pair.batch());
+        assert_eq!(pair.factor_of_local_steps(), 1.0 + COST_OF_BATCH * pair.batch());
     }
 }

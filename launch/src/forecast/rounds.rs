@@ -228,10 +228,7 @@ impl<'a> Sizing<'a> {
             .any(|one| !is_reduced(&one.way) && one.run_secs() < SHORT_RUN);
         let most_traffic = self.machine.max_daily_traffic.unwrap_or(u64::MAX);
         let objections = |one: &Rounds| (one.daily_traffic().max(most_traffic), is_short && is_reduced(&one.way));
-        let cost = |one: &Rounds| {
-            let time_to_loss = one.token_secs() * one.shape.cautious_factor();
-            time_to_loss * one.way.sum_k.map_or(1.0, |_| LEAST_GAIN_OF_SLICES)
-        };
+        let cost = |one: &Rounds| one.time_to_loss() * one.way.sum_k.map_or(1.0, |_| LEAST_GAIN_OF_SLICES);
         all.into_iter()
             .min_by(|a, b| objections(a).cmp(&objections(b)).then(cost(a).total_cmp(&cost(b))))
             .context("the updates of this many members fit into no record")
