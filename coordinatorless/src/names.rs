@@ -123,10 +123,7 @@ impl Names {
     }
 
     pub(crate) fn write(&self, dir: &Path) -> io::Result<()> {
-        let aside = dir.join(FILE).with_extension("new");
-        fs::write(&aside, serde_json::to_vec(&self.0)?)?;
-        fs::File::open(&aside)?.sync_all()?;
-        fs::rename(aside, dir.join(FILE))
+        murmur_files::write(&dir.join(FILE), &serde_json::to_vec(&self.0)?)
     }
 
     pub fn get(&self, id: &PeerId) -> Option<&Name> {

@@ -412,7 +412,7 @@ fn place(path: &Path, bytes: &[u8]) -> Result<(), InstallError> {
     })
 }
 
-/// Returns a unique name for a temporary file or folder.
+/// Returns a unique name for a temporary folder.
 pub(crate) fn part_name() -> String {
     static WRITES: AtomicU64 = AtomicU64::new(0);
     format!(
@@ -422,24 +422,10 @@ pub(crate) fn part_name() -> String {
     )
 }
 
-/// Writes a file under a temporary name, syncs it, and renames it to `path`. Creates missing folders. A crash leaves no
-/// incomplete file under the real name.
+/// Writes a file atomically, and creates missing folders.
 pub(crate) fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    use io::Write;
-    let folder = path.parent().unwrap_or(Path::new("."));
-    fs::create_dir_all(folder)?;
-    let aside = folder.join(part_name());
-    let written = (|| {
-        let mut file = File::create(&aside)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&aside, path)
-    })();
-    if written.is_err() {
-        // An error of this removal is ignored: `written` has the error to report.
-        let _ = fs::remove_file(&aside);
-    }
-    written
+    fs::create_dir_all(path.parent().unwrap_or(Path::new(".")))?;
+    murmur_files::write(path, bytes)
 }
 
 #[cfg(test)]

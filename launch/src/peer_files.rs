@@ -120,12 +120,20 @@ pub fn delete_damaged(dir: &PeerDir) -> Result<Vec<PathBuf>> {
     Ok(differing)
 }
 
-/// Deletes the models that a killed process has left half written. The caller must have locked the directory.
+/// A temporary file that has not changed for this long has no writer.
+const LONGEST_WRITE: Duration = Duration::from_secs(60);
+
+/// Deletes the files that a killed process has left half written. The caller must have locked the directory.
 pub(crate) fn delete_unfinished(dir: &PeerDir) {
+    murmur_files::remove_unfinished(&dir.path().join("start"));
     let mut unfinished = files(dir.path(), "new");
     unfinished.retain(|path| path.file_prefix().is_some_and(|name| name == "start"));
     unfinished.extend(files(&dir.path().join("start"), "new"));
     unfinished.extend(files(&dir.snapshots(), "part"));
+    // Commands such as `murmur rest` write into the directory without its lock.
+    let age = |path: &Path| path.metadata().ok()?.modified().ok()?.elapsed().ok();
+    let is_abandoned = |path: &PathBuf| murmur_files::is_unfinished(path) && age(path) > Some(LONGEST_WRITE);
+    unfinished.extend(files(dir.path(), "part").into_iter().filter(is_abandoned));
     for path in unfinished {
         // After a failure, the next start tries again.
         let _ = fs::remove_file(path);
@@ -363,13 +371,21 @@ mod tests {
             "start/a.gguf.new",
             "start.safetensors.new",
             "start.new",
+            "start/.murmur-a1B2c3.part",
+            ".murmur-a1B2c3.part",
+            ".murmur-d4E5f6.part",
             "start/a.gguf.part",
         ];
         let paths = names.map(|name| temp.path().join(name));
         fs::create_dir(temp.path().join("start")).unwrap();
         paths.iter().for_each(|path| fs::write(path, "half").unwrap());
+        let abandoned = File::open(&paths[4]).unwrap();
+        abandoned.set_modified(std::time::UNIX_EPOCH).unwrap();
         delete_unfinished(&PeerDir::new(temp.path()));
-        assert_eq!(paths.map(|path| path.exists()), [false, false, false, true]);
+        assert_eq!(
+            paths.map(|path| path.exists()),
+            [false, false, false, false, false, true, true]
+        );
     }
 
     #[test]

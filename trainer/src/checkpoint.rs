@@ -17,7 +17,7 @@
 //! The submodules import and export models as Hugging Face folders and GGUF files.
 
 use std::fs::File;
-use std::io::{BufWriter, Read, Write};
+use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 
 use tch::{Kind, Tensor};
@@ -258,23 +258,7 @@ fn write_atomically(path: &Path, head: &[u8], floats: &[f32], dtype: Dtype) -> R
 
 /// Lets `write` fill a temporary file, then renames it to `path`.
 fn replace_file(path: &Path, write: impl FnOnce(&mut dyn Write) -> std::io::Result<()>) -> Result<(), CheckpointError> {
-    let mut aside = path.as_os_str().to_owned();
-    aside.push(format!(".{}.part", std::process::id()));
-    let aside = PathBuf::from(aside);
-    let written = write_whole(&aside, write).and_then(|()| std::fs::rename(&aside, path));
-    if let Err(error) = written {
-        // The caller gets the write error, not one from removing the temporary file.
-        let _ = std::fs::remove_file(&aside);
-        return Err(file_error(path)(error));
-    }
-    // The rename is durable only after the folder is flushed. A bare file name lies in the current folder.
-    let folder = path
-        .parent()
-        .filter(|parent| !parent.as_os_str().is_empty())
-        .unwrap_or(Path::new("."));
-    File::open(folder)
-        .and_then(|folder| folder.sync_all())
-        .map_err(file_error(folder))
+    murmur_files::write_with(path, murmur_files::USUAL_MODE, write).map_err(file_error(path))
 }
 
 /// Writes one of the files beside a model's weights. `name` may begin with a subfolder.
@@ -283,13 +267,6 @@ fn write_beside(folder: &Path, name: &str, bytes: &[u8]) -> Result<(), Checkpoin
     let parent = path.parent().unwrap_or(folder);
     std::fs::create_dir_all(parent).map_err(file_error(parent))?;
     write_atomically(&path, bytes, &[], Dtype::F32)
-}
-
-fn write_whole(path: &Path, write: impl FnOnce(&mut dyn Write) -> std::io::Result<()>) -> std::io::Result<()> {
-    let mut file = BufWriter::new(File::create(path)?);
-    write(&mut file)?;
-    file.flush()?;
-    file.get_ref().sync_all()
 }
 
 #[cfg(test)]

@@ -23,8 +23,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::Write;
+use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -405,11 +404,7 @@ impl Book {
                 card: card(&addr.id),
             })
             .collect();
-        let (path, aside) = (self.dir.join(FILE), self.dir.join(FILE).with_extension("new"));
-        let mut file = File::create(&aside)?;
-        file.write_all(&serde_json::to_vec(&stored)?)?;
-        file.sync_all()?;
-        fs::rename(aside, path)
+        murmur_files::write(&self.dir.join(FILE), &serde_json::to_vec(&stored)?)
     }
 
     /// Returns a new signed card with this peer's address. Notes the kinds of private networks that this peer is in.

@@ -10,7 +10,7 @@
 //! killed. Copies of a document are found only within a piece. Until the last step, the disk holds the tokens twice.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -278,7 +278,7 @@ impl Work<'_> {
                 let lock = at(&path, lock_file(&path))?;
                 match if self.has_locks { lock.try_lock() } else { Ok(()) } {
                     Ok(()) if done.exists() => {}
-                    Ok(()) => at(&done, write_whole(&done, &job(number)?))?,
+                    Ok(()) => at(&done, murmur_files::write(&done, &job(number)?))?,
                     Err(TryLockError::WouldBlock) => busy.push(number),
                     Err(TryLockError::Error(error)) => return Err(FileError::new(&path, error).into()),
                 }
@@ -376,7 +376,7 @@ impl Work<'_> {
             }
         }
         let path = self.data().join(file_name(part, file));
-        at(&path, write_whole(&path, &bytes))?;
+        at(&path, murmur_files::write(&path, &bytes))?;
         let blocks = bytes.chunks(whole.block_sequences as usize * len);
         Ok(blocks.flat_map(|block| *blake3::hash(block).as_bytes()).collect())
     }
@@ -388,7 +388,7 @@ impl Work<'_> {
         hashes: &[u8],
     ) -> Result<(Manifest, Report), PrepareError> {
         let data = self.data();
-        let write = |path: PathBuf, bytes: &[u8]| at(&path, write_whole(&path, bytes));
+        let write = |path: PathBuf, bytes: &[u8]| at(&path, murmur_files::write(&path, bytes));
         if let Some(bytes) = self.options.tokenizer.to_bytes() {
             write(vocabulary_path(&data), &bytes)?;
         }
@@ -396,6 +396,7 @@ impl Work<'_> {
         write(list_path(&data), hashes)?;
         write(manifest_path(&data), &result.0.to_bytes())?;
         write(self.done("all"), &read(&data, serde_json::to_vec(&result))?)?;
+        murmur_files::remove_unfinished(&data);
         at(self.out, fs::rename(&data, self.out))?;
         Ok(self.result().unwrap_or(result))
     }
@@ -413,16 +414,6 @@ fn first(end: u64, holds: impl Fn(u64) -> bool) -> u64 {
         };
     }
     left.start
-}
-
-/// Writes a file that appears complete or not at all. The temporary name is fixed, so the task that takes over a job
-/// replaces what a killed one has left.
-fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let aside = path.with_extension("new");
-    let mut file = File::create(&aside)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(aside, path)
 }
 
 fn lock_file(path: &Path) -> io::Result<File> {

@@ -11,16 +11,27 @@ use std::path::{Path, PathBuf};
 /// Each crate with the crates of this workspace that it may import. A crate that is not listed, such as `launch/lab`,
 /// may import all listed crates, and none may import it.
 const CRATES: &[(&str, &[&str])] = &[
-    ("datasets", &[]),
+    ("murmur-files", &[]),
+    ("datasets", &["murmur-files"]),
     ("murmur-settings", &[]),
     ("murmur-released", &[]),
-    ("coordinatorless", &["murmur-released", "murmur-settings"]),
-    ("trainer", &["datasets", "murmur-settings"]),
+    (
+        "coordinatorless",
+        &["murmur-files", "murmur-released", "murmur-settings"],
+    ),
+    ("trainer", &["datasets", "murmur-files", "murmur-settings"]),
     ("gradient-verify", &["trainer", "datasets", "coordinatorless"]),
-    ("observer", &["coordinatorless"]),
+    ("observer", &["coordinatorless", "murmur-files"]),
     (
         "launch",
-        &["trainer", "datasets", "coordinatorless", "gradient-verify", "observer"],
+        &[
+            "trainer",
+            "datasets",
+            "coordinatorless",
+            "gradient-verify",
+            "observer",
+            "murmur-files",
+        ],
     ),
 ];
 

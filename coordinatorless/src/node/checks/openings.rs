@@ -188,7 +188,9 @@ impl Openings {
                 Some(hashed) => hashed,
                 None => hashed.insert(HashedFile::open(&file.path)?),
             };
-            write_durably(&folder, &name, &hashed.excerpt(&ranges)?)?;
+            fs::create_dir_all(&folder)?;
+            murmur_files::remove_unfinished(&folder);
+            murmur_files::write(&folder.join(&name), &hashed.excerpt(&ranges)?)?;
         }
         let stored = self.net.put_excerpt(sample.root, &ranges, fs::read(folder.join(name))?);
         self.runtime.block_on(stored)?;
@@ -215,14 +217,4 @@ impl Openings {
             }
         }
     }
-}
-
-/// Writes a file so that it survives a power cut, whole or not at all.
-fn write_durably(folder: &Path, name: &str, bytes: &[u8]) -> std::io::Result<()> {
-    let unfinished = folder.join("unfinished");
-    fs::create_dir_all(folder)?;
-    fs::write(&unfinished, bytes)?;
-    fs::File::open(&unfinished)?.sync_all()?;
-    fs::rename(unfinished, folder.join(name))?;
-    fs::File::open(folder)?.sync_all()
 }

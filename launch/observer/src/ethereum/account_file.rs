@@ -86,9 +86,9 @@ impl AccountFile {
     /// The disk fails.
     pub fn write<T: Serialize>(&self, entries: &[T]) -> Result<()> {
         write_whole(&self.path, &serde_json::to_vec_pretty(entries)?)?;
-        // The file's name must survive a power cut too, and so must that of its folder.
-        for folder in self.path.ancestors().skip(1).take(2) {
-            File::open(folder)?.sync_all()?;
+        // The name of its folder must survive a power cut, too.
+        if let Some(outer) = self.path.ancestors().nth(2) {
+            File::open(outer)?.sync_all()?;
         }
         Ok(())
     }

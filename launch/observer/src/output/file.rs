@@ -1,8 +1,7 @@
 //! Writes files whose path a user has named, without overwriting anything but an earlier result of the same kind.
 
-use std::fs::{self, File, Permissions};
-use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
 use anyhow::{Context, Result};
@@ -44,7 +43,7 @@ impl FileKind {
     /// See [`Self::must_be_replaceable`]. Or the disk fails.
     pub fn write(&self, path: &Path, bytes: &[u8]) -> Result<()> {
         self.must_be_replaceable(path)?;
-        replace(path, bytes).with_context(|| format!("cannot write {}", path.display()))
+        murmur_files::write(path, bytes).with_context(|| format!("cannot write {}", path.display()))
     }
 
     fn is_at(&self, path: &Path) -> io::Result<bool> {
@@ -56,15 +55,4 @@ impl FileKind {
         File::open(path)?.take(START_BYTES).read_to_end(&mut start)?;
         Ok(start.is_empty() || (self.matches)(&start))
     }
-}
-
-/// The temporary file has a random name, because the user may have a file under any fixed one.
-fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut aside = tempfile::Builder::new()
-        .permissions(Permissions::from_mode(0o666))
-        .tempfile_in(path.parent().unwrap_or(path))?;
-    aside.write_all(bytes)?;
-    aside.as_file().sync_all()?;
-    aside.persist(path)?;
-    Ok(())
 }

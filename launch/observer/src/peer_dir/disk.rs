@@ -1,8 +1,8 @@
 //! Locks, free space, and files that appear whole.
 
 use std::fs::{self, File, TryLockError};
-use std::io::{ErrorKind, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::io::ErrorKind;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -87,21 +87,15 @@ pub fn write_whole(path: &Path, bytes: &[u8]) -> Result<()> {
 /// # Errors
 /// The disk fails.
 pub fn write_in_parts(path: &Path, parts: &[&[u8]]) -> Result<()> {
-    write_with_mode(path, parts, 0o666)
+    write_with_mode(path, parts, murmur_files::USUAL_MODE)
 }
 
 /// Does the same as [`write_in_parts`], and creates the file with the permissions `mode`, less the umask.
 pub(crate) fn write_with_mode(path: &Path, parts: &[&[u8]], mode: u32) -> Result<()> {
-    let mut options = File::options();
-    options.write(true).create(true).truncate(true).mode(mode);
-    let aside = path.with_extension("new");
-    let write = || -> std::io::Result<()> {
-        let mut file = options.open(&aside)?;
-        parts.iter().try_for_each(|part| file.write_all(part))?;
-        file.sync_all()?;
-        fs::rename(&aside, path)
-    };
-    write().with_context(|| format!("cannot write {}", path.display()))
+    let written = murmur_files::write_with(path, mode, |file| {
+        parts.iter().try_for_each(|part| file.write_all(part))
+    });
+    written.with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Sets the permissions of a file or folder to `mode`, so that other users of this machine cannot read it. Only logs a warning if this user may not

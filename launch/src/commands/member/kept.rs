@@ -71,9 +71,6 @@ pub(super) fn keep_member(from: &PeerDir, dir: &PeerDir) -> Result<()> {
             Progress::new(false).line("The earlier peer kept all records. This one does so only with --archive.");
         }
     }
-    // The key appears whole, and keeps its permissions.
-    let aside = new.with_extension("new");
-    let copied = datasets::copy_file(&old, &aside).and_then(|()| fs::File::open(&aside)?.sync_all());
-    let renamed = copied.and_then(|()| fs::rename(aside, new));
-    renamed.with_context(|| format!("cannot copy {}", old.display()))
+    let copied = murmur_files::write_with(&new, 0o600, |file| file.write_all(&fs::read(&old)?));
+    copied.with_context(|| format!("cannot copy {}", old.display()))
 }

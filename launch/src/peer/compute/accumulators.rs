@@ -71,6 +71,7 @@ impl Accumulators {
         // The system may empty a folder in memory at any time, and other users can look into that place.
         let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder);
         created.with_context(|| format!("cannot create {}", folder.display()))?;
+        murmur_files::remove_unfinished(&folder);
         // The threads hash while the disk writes, so the file gets its name last.
         let unnamed = folder.join("unnamed");
         let mut root = Hash::default();

@@ -219,7 +219,7 @@ fn precedes_records(file: &Path) -> bool {
     match file.file_name().unwrap_or_default().to_string_lossy().as_ref() {
         "lost+found" | "key" | "lock" | "peer.toml" | "peer.new" | "peer.log" | "slot" => true,
         "pass" | "pass.new" => fs::read(file).is_ok_and(|text| text.is_empty() || text.starts_with(b"murmur")),
-        name => name.starts_with("key."),
+        name => name.starts_with("key.") || murmur_files::is_unfinished(file),
     }
 }
 
