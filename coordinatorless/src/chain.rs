@@ -48,7 +48,7 @@ mod steering;
 mod stored;
 pub(crate) mod sums;
 pub(crate) mod validators;
-mod view;
+pub(crate) mod view;
 mod violation;
 
 pub use apply::Draft;

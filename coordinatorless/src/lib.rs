@@ -57,6 +57,10 @@ pub mod wire;
 /// Items that only Murmur's other crates need.
 pub mod internal {
     pub use crate::chain::leaves::{SAMPLED_VERDICT_ROUNDS, sample_size};
+    pub use crate::chain::open::SEASON_SHARE;
     pub use crate::chain::roster::MAX_GATHERED;
+    pub use crate::chain::scale::next_quota;
+    pub use crate::chain::validators::budget::{AuditBudget, Bid, Exposure, WHOLE, escrow_rounds};
+    pub use crate::chain::view::open_window;
     pub use crate::config::is_public_url;
 }

@@ -29,7 +29,7 @@ use super::view::RunView;
 use crate::types::*;
 
 /// A stranger needs no test if it has worked in so many rounds of the weight window.
-const SEASON_SHARE: u64 = 4;
+pub const SEASON_SHARE: u64 = 4;
 
 /// Among friends, it stays empty.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]

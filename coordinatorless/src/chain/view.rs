@@ -17,6 +17,11 @@ use crate::voters::Voters;
 /// The least number of rounds whose work gives weight in an open run.
 const OPEN_WINDOW: u64 = 64;
 
+/// Returns the weight window of a run with validators.
+pub fn open_window(config: &RunConfig) -> u64 {
+    config.membership.weight_window.max(OPEN_WINDOW)
+}
+
 /// A run after one of its records, to be read only. It answers the questions that need more than one owner.
 #[derive(Clone, Copy)]
 pub struct RunView<'a> {
@@ -119,8 +124,7 @@ impl<'a> RunView<'a> {
 
     /// The number of rounds whose work gives weight.
     pub(super) fn weight_window(self) -> u64 {
-        let least = if self.has_validators { OPEN_WINDOW } else { 0 };
-        self.config.membership.weight_window.max(least)
+        if self.has_validators { open_window(self.config) } else { self.config.membership.weight_window }
     }
 
     /// The number of rounds for which a member's work is remembered: as long as it gives weight or can be audited.

@@ -5,7 +5,7 @@
 //! If more than a third report that, the round is unpaid. Nobody has an excuse, and nobody loses earlier points.
 
 use super::Validators;
-use super::escrow::ESCROW_AGE;
+use super::budget::ESCROW_AGE;
 use crate::chain::checks::open_audits::AuditableRound;
 use crate::chain::membership::members::Member;
 use crate::chain::outcome::{Loss, Outcome};

@@ -14,15 +14,15 @@ use coordinatorless::types::{Hash, Round};
 use datasets::Vocabulary;
 use observer::carried::{self, Carried};
 use observer::commands::ledger::state_after;
-use observer::legacy::Legacy;
 use observer::output::{Progress, count, quoted, thousands, usage};
 use observer::peer_dir::{PeerDir, is_in_use, write_whole};
+use observer::successor::Legacy;
 use toml::{Table, Value};
 use trainer::optimizer::learning_rate;
 
-use crate::captured::read_graph;
 use crate::ids::known_ids;
-use crate::model_source::{AnyModel, Installed};
+use crate::model::captured::read_graph;
+use crate::model::source::{AnyModel, Installed};
 use crate::peer_files::{ModelVersion, dataset, saved_version};
 use crate::run_file::{Inherited, KindOptions, RunPlan, Text};
 use crate::trainer_config::{model_of, planned_trainer_of, stored_tables};

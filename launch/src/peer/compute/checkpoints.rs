@@ -18,10 +18,10 @@ use trainer::checkpoint::Dtype;
 use trainer::eval::HeldOut;
 
 use super::warnings::Warnings;
-use crate::learned::{origin, with_end_tokens};
-use crate::model_folder::ModelFolder;
+use crate::model::folder::ModelFolder;
+use crate::model::learned::{origin, with_end_tokens};
 use crate::peer::context::RunContext;
-use crate::peer::ruin::is_ancestor;
+use crate::peer::divergence::is_ancestor;
 
 /// Which models to keep.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

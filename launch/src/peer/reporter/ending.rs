@@ -7,16 +7,16 @@ use coordinatorless::chain::ending::Phase;
 use coordinatorless::config::RunConfig;
 use coordinatorless::node::NodeStatus;
 use coordinatorless::types::PeerId;
-use observer::health::{Cause, time};
-use observer::output::quoted;
+use observer::health::Cause;
+use observer::output::{quoted, time};
 use observer::peer_dir::PeerDir;
 use observer::place::Place;
 
 use super::conditions::{Condition, Kind};
 use super::votes;
 use crate::peer::context::RunContext;
+use crate::peer::divergence::Losses;
 use crate::peer::remedy::pause_in_words;
-use crate::peer::ruin::Losses;
 
 /// The advice for the user if too few members are left to end the run.
 pub const ASK_THE_OTHERS: &str = "The others may have ended the run already. Ask one of them to start its peer again (murmur join) while this one runs.";

@@ -12,19 +12,19 @@ mod validators;
 mod wish;
 
 use anyhow::Result;
-use observer::output::{count, thousands, usage};
+use observer::output::{count, thousands, time, usage};
 use trainer::config::{OptimizerKind, Precision, ScheduleShape};
 
 use self::subject::{Subject, TUNING_EPOCHS};
 use self::text::PREPARED;
 pub use self::text::TextFacts;
 pub use self::wish::{Length, SMALLEST_PRESET, Wish};
-use crate::capturing;
 use crate::device::threads;
 use crate::forecast::card::{Card, Cards, HOME_MEMORY};
 use crate::forecast::rounds::{Rounds, SHORT_RUN, Sizing, TOKENS_PER_PARAMETER};
 use crate::forecast::text::SURVEYED;
-use crate::forecast::{DAY, Forecast, Machine, needed_verdict_rounds, time};
+use crate::forecast::{DAY, Forecast, Machine, needed_verdict_rounds};
+use crate::model::capturing;
 use crate::run_file::{
     AMPLE_VESTING, LARGE_MODEL, LONG_VERDICT_ROUNDS, REPLAY_ROUNDS, RunPlan, Variants, choose, memory_of, two_digits,
 };
@@ -127,7 +127,7 @@ impl Recipe {
     /// # Errors
     /// It does not pass their checks (exit code 2).
     pub fn read_back(&self) -> Result<(Variants, RunPlan)> {
-        Variants::parse(self.to_run_file(), &[], ".".as_ref())
+        Variants::parse(&self.to_run_file(), &[], ".".as_ref())
     }
 
     fn memory_on_cpu(&self) -> u64 {
