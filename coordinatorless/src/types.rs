@@ -500,6 +500,8 @@ pub struct Heartbeat {
     /// The sender's findings about the speed tests in progress, in their order. Bit `i`: the claim of test `i` arrived
     /// in time. Bit `16 + i`: the member opened the selected results (showed them with a proof), and they are correct.
     pub speeds: u32,
+    /// `None` if the sender is no member, or has not reported on this round yet.
+    pub presence: Option<Presence>,
     /// `None` unless the sender is a validator.
     pub duty: Option<Duty>,
 }
@@ -525,29 +527,15 @@ pub enum Voting {
     Resumed,
 }
 
-/// A heartbeat has no field that says that its sender only serves data. Such a sender lists itself as alive, but not as heard.
-/// `sender` is its index among the members.
-impl Heartbeat {
-    pub(crate) fn mark_as_server(&mut self, sender: usize, members: usize) {
-        self.heard = MemberSet::new(members, |index| index != sender && self.heard.contains(index));
-    }
-
-    /// Returns `None` if the heartbeat lists nobody.
-    pub(crate) fn is_of_server(&self, sender: usize) -> Option<bool> {
-        self.alive.contains(sender).then(|| !self.heard.contains(sender))
-    }
-}
-
-/// A sender that has just returned to the run lists itself as heard, but not as alive.
-impl Heartbeat {
-    pub(crate) fn mark_as_returning(&mut self, sender: usize, members: usize) {
-        self.alive = MemberSet::new(members, |index| index != sender && self.alive.contains(index));
-    }
-
-    /// Returns `None` if the heartbeat lists nobody.
-    pub(crate) fn is_of_returning(&self, sender: usize) -> Option<bool> {
-        (self.alive.contains(sender) || self.heard.contains(sender)).then(|| !self.alive.contains(sender))
-    }
+/// The part that a heartbeat's sender takes in the round in progress.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub enum Presence {
+    /// It has been in the round without a break.
+    Steady,
+    /// It has missed a part of the round.
+    Returning,
+    /// It only serves data, so nobody should wait for its work.
+    Serving,
 }
 
 /// A set of members. Bit `i` stands for the member with index `i` among the active members at the start of the

@@ -241,11 +241,11 @@ impl<'a> Transition<'a> {
         if self.before.is_idle(self.config) {
             self.next.members.count_presence(record, &base.members);
         } else {
-            let (batch, horizon) = (base.view(self.config).batch_tokens(), self.run().remembered_rounds());
+            let horizon = self.run().remembered_rounds();
             let outcomes = self
                 .next
                 .members
-                .count_work(record, &base.members, &assignment, batch, horizon);
+                .count_work(record, base.view(self.config), &assignment, horizon);
             self.carry_out(outcomes);
         }
         self.next.batches.advance(&assignment, &record.requeued);

@@ -124,7 +124,11 @@ impl<'a> RunView<'a> {
 
     /// The number of rounds whose work gives weight.
     pub(super) fn weight_window(self) -> u64 {
-        if self.has_validators { open_window(self.config) } else { self.config.membership.weight_window }
+        if self.has_validators {
+            open_window(self.config)
+        } else {
+            self.config.membership.weight_window
+        }
     }
 
     /// The number of rounds for which a member's work is remembered: as long as it gives weight or can be audited.

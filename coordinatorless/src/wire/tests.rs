@@ -205,6 +205,13 @@ fn heartbeat() -> impl Strategy<Value = Heartbeat> {
             alive: MemberSet::new(heard.len(), |at| heard[at]),
             heard: MemberSet::new(heard.len(), |at| heard[at]),
             speeds: numbers.0 as u32,
+            presence: held.first().map(|is_away| {
+                if *is_away {
+                    Presence::Returning
+                } else {
+                    Presence::Serving
+                }
+            }),
             duty: heard.first().map(|is_lost| Duty {
                 voting: if *is_lost { Voting::Suspended } else { Voting::Usual },
                 view: numbers.1 as View,

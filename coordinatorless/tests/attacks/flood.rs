@@ -169,6 +169,7 @@ async fn attack(kind: u32, target: Arc<Target>) -> Option<()> {
                     alive: MemberSet::default(),
                     heard: MemberSet::default(),
                     speeds: 0,
+                    presence: None,
                     duty: None,
                 };
                 link.send(1, &card(&made_up, &["127.0.0.1:9".parse().unwrap()], None))

@@ -37,7 +37,10 @@ pub(in crate::chain) fn escrow(run: RunView<'_>, id: &PeerId, round: Round) -> u
         return 0;
     };
     let rounds = escrow_rounds(run.config, round);
-    let at_stake = account.provisional.iter().filter(|grant| rounds.contains(&grant.round.0));
+    let at_stake = account
+        .provisional
+        .iter()
+        .filter(|grant| rounds.contains(&grant.round.0));
     let points = at_stake.fold(0_u128, |sum, grant| sum.saturating_add(grant.points));
     // A point is a billion operations.
     let tokens = points.saturating_mul(10_u128.pow(9)) / u128::from(rewards.flops_per_token);
@@ -51,7 +54,11 @@ impl Validators {
     }
 
     fn budget(&self, run: RunView<'_>, batch_tokens: u64) -> AuditBudget {
-        AuditBudget { validators: self.count(), steps: audit_steps(run), batch_tokens }
+        AuditBudget {
+            validators: self.count(),
+            steps: audit_steps(run),
+            batch_tokens,
+        }
     }
 
     /// Lowers the next round's quotas until their audits fit the budget. Drops the members that must wait, and convicted validators.

@@ -155,6 +155,7 @@ mod tests {
             alive: nobody.clone(),
             heard: nobody,
             speeds: 0,
+            presence: None,
             duty: None,
         }
     }

@@ -230,7 +230,7 @@ fn is_witness(ctx: &Context, peers: &Peers, id: &PeerId) -> Option<bool> {
         .filter(|_| *id != ctx.me() && peers.is_here(ctx, id))?;
     match heartbeat.slot.round.cmp(&ctx.slot().round) {
         Ordering::Less => None,
-        Ordering::Equal => Some(!heartbeat.is_of_returning(ctx.topology.index_of(id)?)?),
+        Ordering::Equal => Some(heartbeat.presence? != Presence::Returning),
         Ordering::Greater => Some(true),
     }
 }

@@ -600,8 +600,8 @@ impl Contributions {
                 .chain(&repeated)
                 .filter(|index| !heartbeat.held.contains(**index));
             // A validator that has restarted knows no commit, however old, and the round may be overdue.
-            let is_returning = || heartbeat.is_of_returning(ctx.topology.index_of(&id)?);
-            let is_urgent = heartbeat.duty.is_some() && is_returning() == Some(true);
+
+            let is_urgent = heartbeat.duty.is_some() && heartbeat.presence == Some(Presence::Returning);
             let commits = lacking.filter_map(|index| self.repeatable(ctx, *index, is_urgent && own == Some(*index)));
             for one in commits.take(REPEATED_COMMITS) {
                 out.push(Effect::Send(id, Signed::from(one)));

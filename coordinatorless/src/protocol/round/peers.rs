@@ -185,14 +185,11 @@ impl Peers {
 
     /// Stores a member's heartbeat.
     pub fn store_heartbeat(&mut self, ctx: &Context, message: &Signed, heartbeat: &Heartbeat) {
-        let index = ctx
-            .topology
-            .index_of(&message.signer)
-            .filter(|_| heartbeat.slot == ctx.slot());
-        match index.and_then(|index| heartbeat.is_of_server(index)) {
-            Some(true) => drop(self.servers.insert(message.signer)),
-            Some(false) => drop(self.servers.remove(&message.signer)),
-            None => {}
+        let is_current = heartbeat.slot == ctx.slot() && ctx.topology.index_of(&message.signer).is_some();
+        match heartbeat.presence.filter(|_| is_current) {
+            Some(Presence::Serving) => drop(self.servers.insert(message.signer)),
+            Some(Presence::Steady) => drop(self.servers.remove(&message.signer)),
+            Some(Presence::Returning) | None => {}
         }
         self.arrivals.insert(message.signer, (message.signature, ctx.now));
         self.heartbeats.insert(message.signer, heartbeat.clone());
@@ -282,14 +279,7 @@ impl Peers {
                 None => is_heard() || self.is_reported_recently(ctx, index),
             }
         });
-        let mut heartbeat = Heartbeat {
-            held: MemberSet::new(ctx.held_bits(), |index| held.contains(&index)),
-            alive,
-            heard,
-            speeds,
-            duty,
-            ..self.next_heartbeat(ctx)
-        };
+
         let own = ctx.topology.index_of(&ctx.me());
 
         // A leaver delivers nothing further, so no proposer or summer should wait for it. That may be this peer itself.
@@ -300,11 +290,20 @@ impl Peers {
         } else if !ctx.leaving {
             self.servers.remove(&ctx.me());
         }
-        match own {
-            Some(own) if only_serves => heartbeat.mark_as_server(own, members),
-            Some(own) if was_away => heartbeat.mark_as_returning(own, members),
-            _ => {}
-        }
+        let presence = own.map(|_| match (only_serves, was_away) {
+            (true, _) => Presence::Serving,
+            (false, true) => Presence::Returning,
+            (false, false) => Presence::Steady,
+        });
+        let heartbeat = Heartbeat {
+            held: MemberSet::new(ctx.held_bits(), |index| held.contains(&index)),
+            alive,
+            heard,
+            speeds,
+            presence,
+            duty,
+            ..self.next_heartbeat(ctx)
+        };
         self.heartbeats.insert(ctx.me(), heartbeat.clone());
         self.last_sent = Some(ctx.sign_and_send(Body::Heartbeat(heartbeat), out));
     }
@@ -345,6 +344,7 @@ impl Peers {
             alive: reported(|last| &last.alive),
             heard: reported(|last| &last.heard),
             speeds: last.map_or(0, |last| last.speeds),
+            presence: last.and_then(|last| last.presence),
             duty: last.and_then(|last| last.duty),
         }
     }

@@ -153,6 +153,7 @@ fn a_heartbeat_that_names_the_last_possible_round_does_no_harm() {
             alive: nobody(),
             heard: nobody(),
             speeds: 0,
+            presence: None,
             duty: None,
         };
         let message = std::sync::Arc::new(keys.sign(&Body::Heartbeat(heartbeat)));

@@ -1,7 +1,5 @@
 //! Honest steps and audits are paid although members regroup, hand over or sign off.
 
-use std::sync::Arc;
-
 use super::bench::Bench;
 use super::leaving::{self, chain, leave, weighted};
 use super::*;
@@ -72,23 +70,24 @@ fn a_round_from_before_a_regroup_takes_no_dispute() {
 
 #[test]
 fn matches_on_a_discarded_branch_are_dropped() {
-    let mut bench = audited(&[1; 5]);
-    play(&mut bench, 0, 4);
-    bench.groups = vec![[0, 1, 2].into(), [3, 4].into()];
-    play(&mut bench, 3, 3);
-    let (lost, kept) = (bench.branch(3), bench.peers[3].records.clone());
-    let is_lost = |own: &&Verdict| own.slot.branch == lost;
-    let found = Vec::from_iter(state(&bench, 3).own_matches().iter().filter(is_lost).cloned());
-    assert!(lost != 0 && !found.is_empty());
-
-    // The winning branch has no more records than the losing one, so the same rounds can be audited on it.
-    let records = Vec::from_iter(bench.peers[0].records.iter().take(kept.len()).map(Arc::clone));
-    let from = bench.peers[0].keys.id();
-    bench.event(3, Event::Records { from, records });
-    assert_eq!(bench.branch(3), bench.branch(0));
-    bench.event(3, Event::Leave);
+    // The first two peers have worked on both branches.
+    let [mut bench, winner] = [2, 3].map(|survivors| {
+        let mut bench = audited(&[1; 5]);
+        play(&mut bench, 0, 4);
+        bench.until(1, |_| false);
+        (survivors..5).for_each(|peer| bench.crash(peer));
+        play(&mut bench, 0, 3);
+        bench
+    });
+    let lost = bench.branch(0);
+    assert!(state(&bench, 0).own_matches().iter().any(|own| own.slot.branch == lost));
+    let (from, records) = (winner.peers[2].keys.id(), winner.peers[0].records.clone());
+    bench.event(0, Event::Records { from, records });
+    assert_eq!(bench.branch(0), winner.branch(0));
+    // A leaver sends all verdicts that it still has.
+    bench.event(0, Event::Leave);
     let is_refused = |notice: &Notice| matches!(notice, Notice::Rejected { kind: "verdict", .. });
-    assert!(!bench.peers[3].notices.iter().any(is_refused), "{}", bench.tell());
+    assert!(!bench.peers[0].notices.iter().any(is_refused), "{}", bench.tell());
 }
 
 #[test]
@@ -118,13 +117,14 @@ fn a_hand_over_does_not_wait_long_for_a_member_that_delivers_nothing() {
 }
 
 #[test]
-fn a_short_round_costs_the_stayers_no_more_speed_than_the_leaver() {
-    let mut bench = leaving::bench(0, &[1, 1]);
+fn a_short_round_costs_the_stayers_no_more_speed_than_a_missed_one() {
+    let mut bench = leaving::bench(0, &[40, 20, 20, 20]);
+    bench.crash(3);
     bench.event(0, Event::Leave);
     play(&mut bench, 1, 1);
-    assert_eq!(bench.peers[1].records[0].record.contributions.len(), 1);
+    assert_eq!(bench.peers[1].records[0].record.contributions.len(), 2);
     let speed = |peer: usize| chain(&bench, 1).member(&bench.peers[peer].keys.id()).unwrap().speed;
-    assert!(speed(1) >= speed(0), "{} and {}", speed(1), speed(0));
+    assert!(speed(1) >= speed(3), "{} and {}", speed(1), speed(3));
 }
 
 #[test]

@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 
-use coordinatorless::chain::Validators;
 use coordinatorless::chain::ledger::Ledger;
 use coordinatorless::chain::members;
 use coordinatorless::net::Net;

@@ -46,7 +46,7 @@ impl ValidatorWatch {
             found.push(Kind::ValidatorsBehind.harmless(text));
         }
         let agreed = &node.chain.agreed;
-        let opened = agreed.statements.open().map(|open| open.statement.round);
+        let opened = node.chain.statements.open().map(|open| open.statement.round);
         if opened.is_some_and(|round| round.0 + SIGNING_ROUNDS < agreed.round.0) {
             found.push(Kind::ValidatorsBehind.harmless(format!(
                 "The validators have signed no statement for {}, so contracts do not pay for newer points.",

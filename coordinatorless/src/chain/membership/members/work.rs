@@ -3,6 +3,7 @@
 use super::{MEAN_SPEED, Member, Members};
 use crate::chain::membership::assignment::{self, Assignment};
 use crate::chain::outcome::Outcome;
+use crate::chain::view::RunView;
 use crate::types::*;
 
 /// A new member's first quota (batches per round) is at most this many times the mean. Training may be slower than the
@@ -13,23 +14,22 @@ const MIN_MEASURED: usize = 3;
 
 impl Members {
     /// Updates the members that were assigned work: their speeds, and the roots of their accumulators (what they have learned but
-    /// not sent yet; R7, R13). The `assignment` of batches of `batch` tokens was made for the members `before`. Each member
-    /// remembers its work of `horizon` rounds.
+    /// not sent yet; R7, R13). The `assignment` was made for the run `base`. Each member remembers its work of `horizon` rounds.
     pub(in crate::chain) fn count_work(
         &mut self,
         record: &Record,
-        before: &Self,
+        base: RunView<'_>,
         assignment: &Assignment,
-        batch: u64,
         horizon: u64,
     ) -> Vec<Outcome> {
         let (round, mut outcomes) = (record.slot.round, Vec::new());
-        let working = assignment.members.iter().filter_map(|(id, _)| before.get(id));
+        let batch = base.batch_tokens();
+        let working = assignment.members.iter().filter_map(|(id, _)| base.members.get(id));
         let fastest = working.map(|member| member.speed).max().unwrap_or(MEAN_SPEED);
         let is_unfinished = |one: &Contribution| one.commit.tokens / batch < assignment.quota(&one.member);
         let has_spare_time = !record.contributions.iter().any(is_unfinished);
         // A hand-over may have ended the training early (R30). A few steps then cost no more speed than a missed round.
-        let has_leaver = record.changes.iter().any(|one| matches!(one, Change::Leave(..)));
+        let has_leaver = !base.has_validators && record.changes.iter().any(|one| matches!(one, Change::Leave(..)));
         for (id, _) in &assignment.members {
             let Some(member) = self.get_mut(id) else { continue };
             let counted = record.commit_of(id);
