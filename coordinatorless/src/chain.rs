@@ -12,16 +12,16 @@
 //! | [`Charter`](charter::Charter) | passed amendments, and the run's sizes | R32, R33, R34 |
 //! | [`Batches`] | the place in the text, and the counted tokens | R7 |
 //! | [`Members`](members::Members) | status, recent work, speeds and trust | R7, R15, R18, R39 |
-//! | [`Guests`](guests::Guests) | the seats of passes | private runs |
-//! | [`Strangers`] | entry tests and waivers | R38 |
-//! | [`Votes`] | weights, and the order of proposers | R10 |
+//! | [`Guests`](guests::Guests) | the seats of passes | R16 |
+//! | [`Strangers`] | entry tests and waivers | R38, R39 |
+//! | [`Votes`] | weights, and the order of proposers | R5, R10 |
 //! | [`Friends`] | frozen weights, and a contested time | R5, R21 |
-//! | [`Validators`] | their list, and the chances of their audits | R52, R55, R56 |
+//! | [`Validators`] | their list, and the chances of their audits | R43, R46, R47 |
 //! | [`Audits`](audits::Audits) | auditable rounds, disputes and excuses | R24 to R27 |
-//! | [`Sums`] | audits of sums | R35, R36, R37, R43 |
-//! | [`SpeedTests`](speed_tests::SpeedTests) | open speed tests | R7 |
+//! | [`Sums`] | audits of sums | R35, R36, R37, R41 |
+//! | [`SpeedTests`](speed_tests::SpeedTests) | open speed tests | R7, R29 |
 //! | [`Ledger`](ledger::Ledger) | accounts and points | R6, R29 |
-//! | [`Statements`](statements::Statements) | signers, the open statement, and the end | R30, R31, R54 |
+//! | [`Statements`](statements::Statements) | signers, the open statement, and the end | R30, R31, R45 |
 
 pub(crate) mod limits;
 pub mod rules;

@@ -62,6 +62,7 @@
 //! | R13 | a decided record is applied; a contribution that it does not count has no effect | `advance` |
 //! | R14 | a peer with another model does not vote, and fetches the agreed one | `advance` |
 //! | R15 | a member without counted work gets fewer batches; a silent one is evicted | `chain::members`, `peers` |
+//! | R16 | a newcomer to a private run needs a pass | [`crate::chain::guests`], [`crate::pass`] |
 //! | R17, R18 | snapshots; joining | [`crate::node`], `pool` |
 //! | R19 | a restarted peer goes on; one without its log observes a round first | `wal`, `lost_log`, [`State::start`] |
 //! | R20 | survivors continue without a quorum | `regroup` |
@@ -83,14 +84,14 @@
 //! | R36 | a record counts the members that its sums list | [`crate::chain::slices`], `sums` |
 //! | R37 | sums are audited | `chain::sum_audits`, `sum_checks`, `sum_reports` |
 //! | R38 | strangers enter an open run by a test | `chain::open`, `entry_test`, `test_requests` |
-//! | R39 | strangers must earn their accounts | `chain::open` |
-//! | R42 | a founder gathers members before round 1 | `chain::roster`, `gathering` |
-//! | R43 | with validators, a sum needs a second signature | `chain::countersignatures`, `opinions` |
-//! | R44 | a stored run of a release migrates with its next record | [`crate::chain::migration`] |
-//! | R52 | named validators decide, with one vote each | `chain::validators` |
-//! | R53 | with validators, a round waits for all that train, and every sum is countersigned | `workers`, `chain::countersignatures` |
-//! | R54 | validators sign statements at once, and each new list gets one | `chain::deciders`, `leaving` |
-//! | R55, R56 | the validators' audits follow a member's escrow; every round is opened | `chain::validators`, `audits` |
+//! | R39 | strangers must earn their accounts | [`crate::chain::vesting`] |
+//! | R40 | a founder gathers members before round 1 | `chain::roster`, `gathering` |
+//! | R41 | with validators, a sum needs a second signature | `chain::countersignatures`, `opinions` |
+//! | R42 | a stored run of a release migrates with its next record | [`crate::chain::migration`] |
+//! | R43 | named validators decide, with one vote each | `chain::validators` |
+//! | R44 | with validators, a round waits for all that train, and every sum is countersigned | `workers`, `chain::countersignatures` |
+//! | R45 | validators sign statements at once, and each new list gets one | `chain::deciders`, `leaving` |
+//! | R46, R47 | the validators' audits follow a member's escrow; every round is opened | `chain::validators`, `audits` |
 //! | | speed tests | [`crate::chain::speed_tests`], `speed_tests` |
 //! | | clocks that jump; two processes with one key | [`clock`], `peers` |
 //!

@@ -336,7 +336,7 @@ impl Forecast {
 
     /// Returns what the founder should know about the run's validators, if it has any.
     fn validator_warnings(&self, config: &RunConfig) -> Vec<String> {
-        // The deadline adds the exchange by itself (R53).
+        // The deadline adds the exchange by itself (R44).
         let needed = self.round_secs - self.exchange_secs + self.audit_secs;
         Vec::from_iter(
             self.validators

@@ -197,7 +197,7 @@ impl<'a> Transition<'a> {
         }
     }
 
-    /// Carries out the verdicts (R25, R56), and ends the disputes (R27) and the rounds that are over.
+    /// Carries out the verdicts (R25, R47), and ends the disputes (R27) and the rounds that are over.
     fn take_verdicts(&mut self, record: &Record) {
         for signed in &record.verdicts {
             self.notices.push(Notice::Audit(signed.clone()));
@@ -278,7 +278,7 @@ impl<'a> Transition<'a> {
         owners.strangers.grant_waivers(run);
     }
 
-    /// Opens the record's work for audits (R24, R55).
+    /// Opens the record's work for audits (R24, R46).
     fn open_audits(&mut self, record: &Record) {
         self.next.sums.drop_banned(&self.next.members);
         // If the record recovers a proposal from before a split, its work was signed on the old branch. Signatures are
@@ -344,7 +344,7 @@ impl<'a> Transition<'a> {
             .vest(rewards, due, contested_from, |id| needed.get(id).copied().unwrap_or(0));
     }
 
-    /// Sets the voters of the next record (R5, R52).
+    /// Sets the voters of the next record (R5, R43).
     fn choose_voters(&mut self, is_amended: bool) {
         let (run, owners) = self.split();
         match owners.authority {

@@ -54,7 +54,7 @@ impl Deciders<'_> {
         }
     }
 
-    /// The groups that must each pass an amendment. The voters are one, and each new validator is a group of its own (R52).
+    /// The groups that must each pass an amendment. The voters are one, and each new validator is a group of its own (R43).
     pub fn groups(self, amendment: &Amendment) -> Vec<Vec<(PeerId, u64)>> {
         let nominees = self
             .authority

@@ -1,4 +1,4 @@
-//! Writes and checks the [`Roster`] of a gathered start (R42).
+//! Writes and checks the [`Roster`] of a gathered start (R40).
 
 use super::apply::Transition;
 use super::membership::roster::{MAX_GATHERED, Roster};

@@ -15,7 +15,7 @@ pub struct Position {
     pub record: Hash,
     /// The seed: random bytes that follow from the last decided record (R23).
     pub seed: [u8; 32],
-    /// The round of the last record that a release has played (R44); 0 in a run that this protocol has begun.
+    /// The round of the last record that a release has played (R42); 0 in a run that this protocol has begun.
     pub last_released: Round,
 }
 

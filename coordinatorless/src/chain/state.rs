@@ -60,7 +60,7 @@ pub struct ChainState {
     /// restarted peer computes it again from the regroup statements in its log.
     #[rkyv(with = Skip)]
     pub fork: Option<Arc<ChainState>>,
-    /// The stored form of this state, if no record of this protocol has migrated the run yet (R44).
+    /// The stored form of this state, if no record of this protocol has migrated the run yet (R42).
     #[rkyv(with = Skip)]
     pub released: Option<Arc<Released>>,
 }

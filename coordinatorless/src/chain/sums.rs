@@ -1,4 +1,4 @@
-//! The owner of the sums by slice (R35) that can still be audited (R37).
+//! The owner of the sums by slice (R35): which ones count (R36, R41), and which can still be audited (R37).
 
 pub(crate) mod countersignatures;
 mod reports;
@@ -15,7 +15,7 @@ use crate::types::*;
 pub struct Sums {
     rounds: Vec<SummedRound>,
     disputes: Vec<SumDispute>,
-    /// For each round that has a dispute or can get one, the fellows that have countersigned its sums, each after its slice (R43).
+    /// For each round that has a dispute or can get one, the fellows that have countersigned its sums, each after its slice (R41).
     countersigners: Vec<(Slot, Vec<(u32, PeerId)>)>,
 }
 

@@ -1,4 +1,4 @@
-//! The owner of what only a run with validators has (R52). A few named members keep the records, audit and sign, and all others only train.
+//! The owner of what only a run with validators has (R43). A few named members keep the records, audit and sign, and all others only train.
 //!
 //! Each validator has one vote, whatever its work or its hours. The run halts without a quorum, so every record is final at once.
 //! Such a run has an entry test for strangers, but no frozen weights or hand-overs.
@@ -9,8 +9,8 @@
 //! | file | its rules |
 //! |---|---|
 //! | `list` | how the list changes |
-//! | `escrow` | how often a member is audited, and how many batches it gets |
-//! | `openings` | what follows if a member does not open a round |
+//! | `escrow`, `budget` | how often a member is audited, and how many batches it gets (R46) |
+//! | `openings` | what follows if a member does not open a round (R47) |
 //! | `disputes` | who decides an accusation |
 
 pub(crate) mod budget;

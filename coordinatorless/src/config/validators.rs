@@ -1,4 +1,4 @@
-//! The settings that a run with validators needs besides their list (R52).
+//! The settings that a run with validators needs besides their list (R43).
 
 use super::steering::{SteeringConfig, keys};
 use super::{ConfigError, QuorumLoss, RunConfig};

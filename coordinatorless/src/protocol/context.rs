@@ -88,7 +88,7 @@ pub(super) struct Context {
     pub is_server: bool,
     /// Whether this peer rests, and stays only until another member can take its votes.
     pub stands_by: bool,
-    /// Whether this founder holds round 1 back until it has gathered members (R42).
+    /// Whether this founder holds round 1 back until it has gathered members (R40).
     pub is_waiting: bool,
     /// If set, this peer is in no hurry to end the run with a model that has another root.
     pub judged_model: Option<Hash>,

@@ -37,12 +37,12 @@ pub struct Conditions {
     /// Whether the run is private, so that peers that join need a pass. They get it from peer 0.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub private: bool,
-    /// The only founder waits for so many seconds, and then starts with the peers that have lately asked to join (R42).
+    /// The only founder waits for so many seconds, and then starts with the peers that have lately asked to join (R40).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wait_secs: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub absences: Option<Absences>,
-    /// The founders that are the run's first validators (R52). The run is then open unless it is private, and halts without their quorum.
+    /// The founders that are the run's first validators (R43). The run is then open unless it is private, and halts without their quorum.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub validators: Vec<usize>,
 }

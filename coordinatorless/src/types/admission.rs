@@ -79,7 +79,7 @@ pub struct SignedApplication {
     pub signature: Signature,
 }
 
-/// The members that a founder has gathered before round 1 (R42).
+/// The members that a founder has gathered before round 1 (R40).
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Roster {
     /// Only the founder knows it in advance, so waiting strangers cannot prepare an open run's first entry test.

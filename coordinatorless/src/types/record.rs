@@ -86,7 +86,7 @@ pub struct Proposal {
 /// may be larger than the first.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Change {
-    /// Only a release's record has this variant, and the frozen rules check it (R44).
+    /// Only a release's record has this variant, and the frozen rules check it (R42).
     Released(ReleasedJoin, PeerId, Signature),
     /// A member leaves. Signed by the member.
     Leave(Leave, PeerId, Signature),
@@ -100,13 +100,13 @@ pub enum Change {
     Enactment(Box<Enactment>),
     /// These sums count, sorted by slice (R36).
     Sums(Vec<SignedSum>),
-    /// The signatures that confirm these sums (R43).
+    /// The signatures that confirm these sums (R41).
     Countersignatures(Vec<Countersignature>),
     /// Voters' reports on earlier sums (R37).
     Reports(Vec<SignedReport>),
     /// The results of the entry test in this round; there may be none. In another round, an empty list calls a test (R38).
     Applications(Vec<SignedApplication>),
-    /// The first record names the gathered members (R42).
+    /// The first record names the gathered members (R40).
     Roster(Roster),
     /// This member keeps the votes of the last worker (R30).
     Caretaker(PeerId),

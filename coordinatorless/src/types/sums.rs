@@ -1,4 +1,4 @@
-//! What summers and voters sign about sums by slice (R35 to R37, R43). [`crate::chain::slices`] has the rules.
+//! What summers and voters sign about sums by slice (R35 to R37, R41). [`crate::chain::slices`] has the rules.
 
 use rkyv::{Archive, Deserialize, Serialize};
 

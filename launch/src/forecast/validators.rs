@@ -1,6 +1,6 @@
 //! Forecasts the GPU, line and disk that a validator needs, and the time that its audits add to a run.
 //!
-//! Validators are among the members, and have the fastest card. They sum the slices, and fetch every update and opening (R56).
+//! Validators are among the members, and have the fastest card. They sum the slices, and fetch every update and opening (R47).
 
 mod growth;
 

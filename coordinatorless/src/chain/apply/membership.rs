@@ -11,7 +11,7 @@ use crate::notice::Notice;
 use crate::types::*;
 
 impl Transition<'_> {
-    /// Takes the votes of the gathered members that had batches in round 1, and delivered nothing (R42).
+    /// Takes the votes of the gathered members that had batches in round 1, and delivered nothing (R40).
     /// A friend whose computer fails in its first step would otherwise leave the founder without a majority.
     pub(super) fn disarm_absent(&mut self, record: &Record) {
         let (founder, assignment) = (
@@ -149,7 +149,7 @@ impl Transition<'_> {
         }
     }
 
-    /// Makes the validators that an amendment names trusted members, and bans the convicted ones that it drops (R52).
+    /// Makes the validators that an amendment names trusted members, and bans the convicted ones that it drops (R43).
     pub(super) fn seat_validators(&mut self) {
         let (before, settings) = (self.before, self.run().settings());
         let (Some(old), list) = (before.validators(), &settings.steering.validators) else {

@@ -78,7 +78,7 @@ impl Transition<'_> {
         if next.members.is_banned(&id) || (next.is_validator(&id) && next.ledger.is_convicted(&id)) {
             return;
         }
-        // With validators, the escrow is the reason to keep a key, and equal work earns equal points (R55).
+        // With validators, the escrow is the reason to keep a key, and equal work earns equal points (R46).
         let lives = !next.has_validators() && next.member(&id).is_some_and(|one| !one.speed_test_failed);
         next.ledger.grant(pay, id, self.now, tokens, lives);
     }
@@ -99,7 +99,7 @@ impl Transition<'_> {
         }
     }
 
-    /// Bans a member and takes its unvested points, after proven cheating or a third strike. A validator stays (R52).
+    /// Bans a member and takes its unvested points, after proven cheating or a third strike. A validator stays (R43).
     fn slash_and_ban(&mut self, member: PeerId, round: Round, proof: &'static str) {
         // One record may convict a member for two rounds. Only the first conviction has an effect.
         if self.next.members.is_banned(&member) {

@@ -1,5 +1,5 @@
 //! Audits: an auditor replays (trains again) another member's round, and reports a verdict. This module defines who
-//! audits whom, and what follows from the verdicts (selection R24, verdicts R25, disputes R27).
+//! audits whom, and what follows from the verdicts (selection R24, verdicts R25, openings R26, disputes R27).
 //!
 //! **Auditors are selected in private.** After record `r`, each voter `i` draws a random number between 0 and 1 for
 //! each member `j` whose work `r` counts. It audits `j` if the number is below `p * w_i / (W - w_j)`. Here `p` is the
@@ -98,7 +98,7 @@ pub struct AuditTask {
 }
 
 impl AuditTask {
-    /// Whether a validator only fetches the member's opening, and replays nothing (R56).
+    /// Whether a validator only fetches the member's opening, and replays nothing (R47).
     pub(crate) fn only_opens(&self) -> bool {
         self.draw == 0 && self.selection.is_none()
     }

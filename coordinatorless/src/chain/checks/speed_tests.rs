@@ -1,4 +1,5 @@
-//! Speed tests: a member shows its minimum speed by a timed computation, and records agree on the result.
+//! Speed tests: a member shows its minimum speed by a timed computation, and records agree on the result. It sets
+//! a first quota (R7), and the multiplier of points (R29).
 //!
 //! `gradient_verify` defines the computation and why it cannot be faked: chains of matrix products that follow from the
 //! member's id and a seed (random bytes), a Merkle root over the results, and openings. An opening shows some of the

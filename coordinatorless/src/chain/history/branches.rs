@@ -36,7 +36,7 @@ pub fn fork_share(state: &ChainState, config: &RunConfig, decided: &CertifiedRec
 
 /// Returns the state that a record is applied to. That is `state`, unless the record begins a branch: then it is the
 /// state in which only the members that continue on the branch are active. A first record with a roster is applied to the
-/// state with the gathered members (R42).
+/// state with the gathered members (R40).
 pub fn branch_base(
     state: &ChainState,
     config: &RunConfig,

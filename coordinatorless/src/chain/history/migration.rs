@@ -1,4 +1,4 @@
-//! Continues a run that a release has stored (R44).
+//! Continues a run that a release has stored (R42).
 //!
 //! The frozen crate `murmur-released` has the rules of protocols 15 to 20. It turns a state of these protocols into an
 //! *export*, which has the same members, voters, points and statements in the layout of protocol 21. A [`ChainState`] holds

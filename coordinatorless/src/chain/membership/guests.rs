@@ -1,4 +1,4 @@
-//! Private runs: a newcomer needs a pass ([`crate::pass`]) while `training.steering.inviters` is not empty.
+//! Private runs (R16): a newcomer needs a pass ([`crate::pass`]) while `training.steering.inviters` is not empty.
 //!
 //! Its request to join carries the pass. The record that admits it gives it one of the pass's seats, for
 //! ever. Members and former members need no pass. A barred pass, or one of a former inviter, admits nobody any more;

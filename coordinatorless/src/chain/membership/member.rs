@@ -29,7 +29,7 @@ pub struct Member {
     /// The first round in which the member trains; 0 for the first members of the run.
     pub joined: Round,
     /// Gives the first members of a run weight before they have worked: each counts as having trained this many tokens
-    /// in every round before round 1. Gathered members count among them (R42). 0 for members that joined later.
+    /// in every round before round 1. Gathered members count among them (R40). 0 for members that joined later.
     pub genesis_tokens: u64,
     /// Work up to this round gives the member no weight, because it signed two contradicting votes for one slot
     /// (branch, round and view; R22), or because an open run has not confirmed that work (R39). Otherwise 0.

@@ -1,4 +1,4 @@
-//! A gathered start (R42): the founder admits members before round 1.
+//! A gathered start (R40): the founder admits members before round 1.
 //!
 //! A waiting founder decides nothing, so no round passes. When it starts, it sends a [`Roster`] with the requests of the
 //! ready peers. The roster acts as record 0: it turns the genesis into the state from which round 1 is assigned, and its hash

@@ -1,4 +1,4 @@
-//! The owner of the votes on the next record: the voters' weights (R5, R52), and the order of proposers (R10).
+//! The owner of the votes on the next record: the voters' weights (R5, R43), and the order of proposers (R10).
 //!
 //! The run's [`Authority`](crate::chain::Authority) chooses the weights.
 

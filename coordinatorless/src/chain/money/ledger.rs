@@ -168,7 +168,7 @@ impl Ledger {
         Self { issued, accounts }
     }
 
-    /// The `ledger_root` of the next record. It never equals that of a release, even if the accounts are the same (R44).
+    /// The `ledger_root` of the next record. It never equals that of a release, even if the accounts are the same (R42).
     pub fn root(&self) -> Hash {
         Hash::derive("murmur/v2/ledger", &self.to_canonical())
     }

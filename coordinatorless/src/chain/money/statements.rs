@@ -1,5 +1,5 @@
 //! Statements: signed summaries of the ledger, by which contracts (programs on Ethereum and similar blockchains) pay
-//! the members (R30).
+//! the members (R30, R45). The last one ends the run (R31).
 //!
 //! A contract cannot read Murmur's records. So every hour or two, the voters sign a [`Statement`] with a second key
 //! that contracts can check. It names the final points of all members, and the voters that will sign the next

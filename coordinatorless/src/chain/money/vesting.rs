@@ -25,7 +25,7 @@ const ACCOUNTS_PER_BATCH: usize = 16;
 
 /// The number of audits that must have proven an account's work for its points to vest.
 pub fn needed_proofs(run: RunView<'_>, account: &Account) -> u32 {
-    // The escrow stands in for proofs (R55).
+    // The escrow stands in for proofs (R46).
     if run.has_validators {
         return 0;
     }

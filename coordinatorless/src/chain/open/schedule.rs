@@ -15,7 +15,7 @@ const SAVED_TESTS: u64 = 3;
 
 impl Strangers {
     /// The round of the next entry test; `None` unless the run trains and has a test ahead. A test is repeated until a record has
-    /// its results, because a hand-over or a regroup may cut its round short. A gathered run begins with a test (R42).
+    /// its results, because a hand-over or a regroup may cut its round short. A gathered run begins with a test (R40).
     pub fn next_test(&self, run: RunView<'_>) -> Option<Round> {
         if !run.has_validators || run.is_idle() {
             return None;

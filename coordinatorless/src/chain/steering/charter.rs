@@ -1,4 +1,5 @@
-//! The charter: the amendments that have passed on a branch, and the settings that follow from them (R32).
+//! The charter: the amendments that have passed on a branch, and the settings that follow from them (R32). It also keeps
+//! the rollbacks (R33) and the run's sizes (R34).
 //!
 //! The settings of a round are those of `run.toml`, with all amendments of earlier records laid over them. `run.toml`
 //! never changes, so the run keeps its id, and tickets, signatures and contracts stay valid. The chain's functions

@@ -1,4 +1,4 @@
-//! In a run with validators, a sum counts only with the signature of another summer of its slice, a *fellow* (R43).
+//! In a run with validators, a sum counts only with the signature of another summer of its slice, a *fellow* (R41).
 //!
 //! Fellows hold the sum's inputs anyway, and compute it again while it spreads. So liars need two of a slice's three seats
 //! for a wrong sum, and a dispute that convicts the sum bans both.

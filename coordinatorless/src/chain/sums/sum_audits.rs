@@ -4,7 +4,7 @@
 //! needs no proof and no report. An accusation starts a dispute, in which all voters check the sum:
 //!
 //! - **Mismatch**, by more than a third of the weight: the summer is banned, and loses its unvested points. So does
-//!   the countersigner of the sum (R43).
+//!   the countersigner of the sum (R41).
 //! - **Match**, by as much: each voter that reported a mismatch gets a strike.
 //! - **Neither** within `verdict_rounds`, and as much weight has got no inputs or wrong ones: the summer loses its weight, and
 //!   so its seats. It gets a strike if it worked in most rounds of the dispute. It keeps its points, because a lying member

@@ -1,4 +1,4 @@
-//! A run of protocol 20 goes on under protocol 21 (R44).
+//! A run of protocol 20 goes on under protocol 21 (R42).
 
 use super::*;
 use crate::chain::amendments::Amendment;

@@ -1,4 +1,4 @@
-//! The arithmetic of the validators' audits (R55), which the module `escrow` explains. It reads no state, so forecasts call
+//! The arithmetic of the validators' audits (R46), which the module `escrow` explains. It reads no state, so forecasts call
 //! it too.
 
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! The validators' audits follow what a member has to lose (R55).
+//! The validators' audits follow what a member has to lose (R46).
 //!
 //! A few validators can replay only a small part of a crowd's work. At a flat rate that low, a new key would gain many rounds by
 //! lying until it is caught. A key's *escrow* is its points that a conviction would take, measured in tokens.

@@ -1,4 +1,4 @@
-//! Every validator fetches the opening of every round, whether it replays that round or not (R56).
+//! Every validator fetches the opening of every round, whether it replays that round or not (R47).
 //!
 //! A cheat thus learns nothing from a request, and cannot hide only the rounds that would convict it. Validators pass openings
 //! on to each other. One that has none by the round's [`trace_request_deadline`](crate::chain::audits::trace_request_deadline) reports [`Finding::NotOpened`], which starts no dispute.

@@ -1,6 +1,6 @@
 //! Peers that are on their way into the run. They *call* a few members every second, and say how far they are.
 //!
-//! A waiting founder starts when enough callers are ready (R42). After the run's end, a peer stays for its callers, even while
+//! A waiting founder starts when enough callers are ready (R40). After the run's end, a peer stays for its callers, even while
 //! they fetch from somewhere else or only compute. Calls are no part of the protocol.
 
 use std::collections::BTreeMap;

@@ -50,7 +50,7 @@ impl Jobs {
         let (slot, until, places) = match &job {
             Job::Fetch(one, _) => (one.commit.slot, one.commit.slot.round, &self.sums),
             Job::Sum(sum, _) => (sum.slot, sum.slot.round, &self.sums),
-            // The round waits for a check that ends with it (R43).
+            // The round waits for a check that ends with it (R41).
             Job::Check(check) if check.until == check.signed.sum.slot.round => {
                 (check.signed.sum.slot, check.until, &self.sums)
             }

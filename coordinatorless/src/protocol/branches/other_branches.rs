@@ -112,7 +112,7 @@ impl OtherBranch {
     }
 }
 
-/// Whether the absent members of a release may have chosen the branch that leads from `fork` to `last` (R44).
+/// Whether the absent members of a release may have chosen the branch that leads from `fork` to `last` (R42).
 fn may_be_chosen(ctx: &Context, fork: &ChainState, standing: &Standing, last: &ChainState) -> bool {
     let released = last.agreed.last_released.0.saturating_sub(fork.agreed.round.0);
     fork.has_absent_deciders() && (standing.weight > CERTIFIED || released >= ctx.config.membership.finality_rounds)
@@ -176,7 +176,7 @@ impl OtherBranches {
             return Ok(Choice::Stay { sends_tip: false });
         };
         if fork.has_validators() {
-            // Every record is final at once (R52). A former validator can sign a second history from its own time.
+            // Every record is final at once (R43). A former validator can sign a second history from its own time.
             verify_next(fork, &ctx.config, first, ctx.scheme)?;
             return Ok(Choice::Split);
         }
@@ -216,7 +216,7 @@ impl OtherBranches {
             own.is_final = true;
         }
         own.is_final |= ctx.chain.has_ended_for_good(&ctx.config);
-        // A release let absent members choose among its branches. This peer gives up none that they may have chosen (R44).
+        // A release let absent members choose among its branches. This peer gives up none that they may have chosen (R42).
         if may_be_chosen(ctx, fork, &own, &ctx.chain) {
             // Only the users can tell which of two such branches has lost.
             if may_be_chosen(ctx, fork, &other, &last_state()?) {

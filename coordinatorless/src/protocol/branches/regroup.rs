@@ -446,7 +446,7 @@ fn named_view(proof: &[wal::Statement]) -> Option<View> {
     polkas.map(|polka| polka.view).max()
 }
 
-/// Whether a branch can recover a record that had a polka. That of a release it cannot, because other rules have assigned its work (R44).
+/// Whether a branch can recover a record that had a polka. That of a release it cannot, because other rules have assigned its work (R42).
 pub(in crate::protocol) fn can_recover(ctx: &Context, record: &Record) -> bool {
     let fork = ctx.chain.certified();
     fork.released.is_none() || record.ledger_root == fork.ledger.root()

@@ -47,7 +47,7 @@ pub(in crate::protocol) struct Audits {
     /// The started audits that have ended, with or without a verdict.
     done: BTreeSet<Key>,
     /// The members that sortition (a private random draw) selected this peer to audit, by branch
-    /// and round. No other peer can compute this selection. A validator also lists all other members, without a proof (R56).
+    /// and round. No other peer can compute this selection. A validator also lists all other members, without a proof (R47).
     selected: BTreeMap<(Branch, Round), Vec<Selected>>,
     /// The time at which the user asked to leave.
     left_at: Option<Micros>,

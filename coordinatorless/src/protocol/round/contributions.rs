@@ -649,7 +649,7 @@ impl Contributions {
 ///
 /// Joining costs nothing, so a round does not wait long for members that only send heartbeats. Once all steady members (those
 /// that delivered in the last rounds) have delivered, the others get the same time once more: if that took 40 seconds, the
-/// wait lasts until second 80, or until `exchange`. With validators, they get at least the time by which a home line begins late (R53).
+/// wait lasts until second 80, or until `exchange`. With validators, they get at least the time by which a home line begins late (R44).
 pub(in crate::protocol) fn complete_at(
     ctx: &Context,
     peers: &Peers,

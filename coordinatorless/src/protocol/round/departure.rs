@@ -1,6 +1,6 @@
 //! The last round of a member that leaves a run with validators.
 //!
-//! A round is paid only if its member opens it to the validators, which ask after the record (R56). So a leaver stays for that
+//! A round is paid only if its member opens it to the validators, which ask after the record (R47). So a leaver stays for that
 //! record, and then for their requests. If it stops before the record, its update is *withdrawn*: the record leaves the update out,
 //! so no opening is missing.
 

@@ -1,4 +1,4 @@
-//! How a round with validators waits for the members that train (R53). These have no votes, so their batches stand in for weight.
+//! How a round with validators waits for the members that train (R44). These have no votes, so their batches stand in for weight.
 //!
 //! The proposer waits for every living member with batches, up to the deadline. A voter waits as long before it accepts a record
 //! that leaves one of them out, so a lying proposer gains nothing by haste.

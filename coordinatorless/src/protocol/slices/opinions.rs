@@ -1,4 +1,4 @@
-//! The fellows' opinions on the sums of the round in progress, and this peer's checks as a fellow (R43).
+//! The fellows' opinions on the sums of the round in progress, and this peer's checks as a fellow (R41).
 
 use crate::chain::slices;
 use std::collections::{BTreeMap, BTreeSet};

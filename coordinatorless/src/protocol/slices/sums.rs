@@ -4,7 +4,7 @@
 //! Only a slice's first summer publishes at once. The *turn* of the next one comes when the one before it is dead, or has had
 //! its time: that ends a *grace* after most first sums have become available, and after it had to announce its own. The grace
 //! follows the time that these sums took to spread, so slow lines start no second sums. The turn after the last summer's gives
-//! the slice up. A sum that its fellows refuse to countersign (R43) ends its turn at once.
+//! the slice up. A sum that its fellows refuse to countersign (R41) ends its turn at once.
 //!
 //! Every peer computes the turns from what it hears. A voter waits for the turn of each sum that a record counts, so a lying
 //! proposer cannot prefer the early sums of its accomplices.

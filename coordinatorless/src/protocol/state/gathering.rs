@@ -1,4 +1,4 @@
-//! A gathered start (R42): the founder holds round 1 back, and then begins it with a roster.
+//! A gathered start (R40): the founder holds round 1 back, and then begins it with a roster.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

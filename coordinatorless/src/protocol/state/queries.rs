@@ -157,7 +157,7 @@ impl State {
         self.audits.awaits_audits(&self.ctx, now, expects_requests)
     }
 
-    /// The round that this leaving peer has finished, and must still open to the validators (R56). `is_fetched`: they are
+    /// The round that this leaving peer has finished, and must still open to the validators (R47). `is_fetched`: they are
     /// fetching an opening from it.
     pub(crate) fn unopened_round(&self, now: Micros, is_fetched: bool) -> Option<UnopenedRound> {
         departure::unopened_round(&self.ctx, (&self.peers, &self.contributions), now, is_fetched)

@@ -1,4 +1,4 @@
-//! The promise of a run with validators (R52). No share of liars excuses any invariant of such a run, so a scenario with too many
+//! The promise of a run with validators (R43). No share of liars excuses any invariant of such a run, so a scenario with too many
 //! lying validators fails.
 
 use super::Checker;

@@ -1,4 +1,4 @@
-//! Validators countersign each other's sums (R43, R53).
+//! Validators countersign each other's sums (R41, R44).
 
 use super::slices::{Played, refusal};
 use super::*;

@@ -1,4 +1,4 @@
-//! A founder waits for members (R42).
+//! A founder waits for members (R40).
 
 use super::ending::{ending_after, simulated, states};
 use super::*;

@@ -1,4 +1,4 @@
-//! Peers continue the branches that a release has stored (R44).
+//! Peers continue the branches that a release has stored (R42).
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! A founder that waits for members (R42). Requests to join stand in for the calls of real peers.
+//! A founder that waits for members (R40). Requests to join stand in for the calls of real peers.
 
 use super::{Item, World};
 use crate::protocol::State;

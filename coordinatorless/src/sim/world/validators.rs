@@ -1,4 +1,4 @@
-//! A run with validators: the openings that they hold, and the pay that they promise (R52, R56).
+//! A run with validators: the openings that they hold, and the pay that they promise (R43, R47).
 
 use super::World;
 use crate::chain::ChainState;

@@ -1,4 +1,4 @@
-//! Plays the growth of the members' steps under the validators' budget (R55), round by round.
+//! Plays the growth of the members' steps under the validators' budget (R46), round by round.
 //!
 //! It calls the chain's rules for escrow and quotas, and a test holds it against the simulator. All members come at once,
 //! and stay. Work is counted in steps.

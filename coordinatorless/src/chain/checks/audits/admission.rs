@@ -48,7 +48,7 @@ impl Audits {
 
     /// The number of all verdicts that the next record may have.
     pub(crate) fn max_verdicts(&self, run: RunView<'_>) -> usize {
-        // Each validator may have to report every claim of a round (R56).
+        // Each validator may have to report every claim of a round (R47).
         let claims = self.rounds.iter().map(|one| one.work.len()).max().unwrap_or(0);
         let reports = if run.has_validators {
             run.votes.weights().len() * claims

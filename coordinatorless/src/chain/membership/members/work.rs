@@ -94,7 +94,7 @@ impl Members {
         }
     }
 
-    /// Splits the founder's votes equally among all members (R42).
+    /// Splits the founder's votes equally among all members (R40).
     pub(in crate::chain) fn share_founding_votes(&mut self) {
         let share = self.iter().map(|one| one.genesis_tokens).sum::<u64>() / self.all.len() as u64;
         self.all.iter_mut().for_each(|one| one.genesis_tokens = share.max(1));

@@ -140,7 +140,7 @@ impl Statements {
             None => self.open()?.statement.round,
         };
         let old_enough = Round(since.0.saturating_add(run.config.membership.finality_rounds));
-        // Members need time to update after a migration (R44).
+        // Members need time to update after a migration (R42).
         Some(old_enough.max(self.settles_in(run)?).max(run.agreed.last_released))
     }
 

@@ -60,7 +60,7 @@ impl Statements {
         if let Some(heirs) = self.due_heirs(deciders) {
             return self.open_statement(now, &stated_ledger(run.config, run.ledger, now), heirs, true);
         }
-        // Contracts must learn of other validators at once (R54). But a statement that opens in the round of an acceptance would look
+        // Contracts must learn of other validators at once (R45). But a statement that opens in the round of an acceptance would look
         // like the first of a new series.
         let is_outdated = run.has_validators && self.accepted < now && self.voters != deciders.signers();
         if self.open.is_none() && (silence(self.accepted) >= rewards.statement_rounds || is_outdated) {
