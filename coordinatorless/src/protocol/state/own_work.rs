@@ -17,7 +17,8 @@ impl State {
             self.publish_commit();
             let is_free = !self.ctx.is_server && !self.audits.is_behind(&self.ctx, &self.peers);
             // A run with validators never forks, so a member that has followed it loses no work while they are away.
-            let is_current = Validators::exist(&self.ctx.chain) && !self.absence.is_returning();
+            let has_followed = self.ctx.chain.agreed.round > Round(0) && !self.absence.is_returning();
+            let is_current = has_followed && Validators::exist(&self.ctx.chain);
             let will_count = || is_current || self.awaited_voters(self.ctx.now).is_empty();
             if self.logged_commit().is_none() && is_free && will_count() {
                 self.training.train(&self.ctx, &mut self.out);

@@ -74,7 +74,7 @@ fn validators_without_their_logs_vote_again_and_never_sign_twice() {
 }
 
 #[test]
-fn validators_without_their_logs_keep_a_record_that_an_absent_one_has_decided() {
+fn validators_without_their_logs_keep_a_record_that_may_have_been_decided() {
     /// Validator 0 sees no polka, and only validator 3 sees the precommits.
     fn is_lost(_: usize, to: usize, message: &Signed) -> bool {
         match &message.body {
@@ -83,7 +83,7 @@ fn validators_without_their_logs_keep_a_record_that_an_absent_one_has_decided() 
             body => body.slot().round > Round(4),
         }
     }
-    for seed in 0..8 {
+    for seed in 0..16 {
         let mut bench = four_validators(seed);
         bench.lost = is_lost;
         assert!(bench.until(60, |bench| bench.round(3) == Round(4)), "{}", bench.tell());
@@ -91,8 +91,16 @@ fn validators_without_their_logs_keep_a_record_that_an_absent_one_has_decided() 
         bench.crash(3);
         bench.crash(2);
         bench.until(2, |_| false);
-        bench.lost = |_, _, _| false;
+        bench.lost = |_, to, message| {
+            let Slot { round, view, .. } = message.body.slot();
+            to == 0 && (round, view) == (Round(4), 0) && matches!(message.body, Body::Vote(_))
+        };
         bench.start(2, false);
+        // Validator 3 stays away, or returns without its log and without the record.
+        if seed % 4 > 0 {
+            bench.peers[3].records.pop();
+            bench.start(3, false);
+        }
         // The bench fails if a round gets two records, or a peer signs two votes for one slot.
         assert!(bench.until(120, |bench| bench.round(2) >= Round(7)), "{}", bench.tell());
     }
