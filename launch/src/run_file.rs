@@ -274,9 +274,6 @@ impl RunPlan {
             // The captured graph has the adapters.
             training.lora = None;
         }
-        let mut verification = settings.verification;
-        // Murmur sets this hash itself, once it knows whether the run has audits.
-        verification.accumulator_zero = VerificationConfig::default().accumulator_zero;
         let mut plan = Self {
             name: settings.name,
             text: text_of(&settings.text, &file.folder),
@@ -311,7 +308,7 @@ impl RunPlan {
             shared: Shared {
                 timing: settings.timing,
                 membership: settings.membership,
-                verification,
+                verification: settings.verification,
                 rewards: settings.rewards,
                 storage: settings.storage,
             },

@@ -112,6 +112,10 @@ impl Settings {
                 table.insert(format!("training.{key}"), value);
             }
         }
+        // Murmur sets this hash itself, once it knows whether the run has audits.
+        if let Some(Value::Table(verification)) = table.get_mut("verification") {
+            verification.remove("accumulator_zero");
+        }
         let settings: Self = table.try_into().map_err(|error| usage(plain(&error)))?;
         settings.check_bounds()?;
         Ok(settings)

@@ -70,7 +70,7 @@ fn the_public_run_uses_its_lines_unless_the_founder_limits_the_traffic() {
     let options = format!("--model 360m --tokens 100B --members 32 --validators 4 {MIXED}");
     let free = planned(&options, "--max-traffic 20GB/day");
     let both_k = ["training.scale.slice_k", "training.scale.sum_k"].map(|key| setting(&free, key));
-    assert_eq!((both_k, figure(&free, "k")), ([256.0, 2048.0], 256.0));
+    assert_eq!((both_k, figure(&free, "k")), ([512.0, 2048.0], 512.0));
     assert!(free["warnings"].to_string().contains("more than the limit"), "{free}");
 
     let limited = planned(&format!("{options} --max-traffic 175GB/week"), "");

@@ -124,7 +124,10 @@ fn a_setting_follows_the_members_unless_the_run_file_fixes_it() {
     assert_eq!(chosen(&both), (15, 2.5, 0.6));
     for (wrong, words) in [
         ("line_mbit=-1", "line_mbit = -1: 0 to 1000000"),
-        ("member_batches=1.5", "expected u64 in `member_batches`"),
+        (
+            "member_batches=1.5",
+            "scale.member_batches: invalid type: floating point `1.5`, expected a whole number",
+        ),
         ("outer_noise=nan", "outer_noise = NaN: 0 to 4"),
         ("members=9", "expected one of `member_batches`, `line_mbit`"),
     ] {
