@@ -96,6 +96,8 @@ impl Strangers {
     fn check_applicant(&self, run: RunView<'_>, join: &Join, id: &PeerId) -> Result<(), &'static str> {
         if !self.needs_test(run, id) {
             Err("the key needs no test")
+        } else if join.guest.is_some() {
+            Err("an application carries no pass")
         } else if !run.is_open() && run.ledger.get(id).is_none() {
             Err("the run has closed again, and tests only the keys that it knows")
         } else if run.members.is_banned(id) {

@@ -213,3 +213,15 @@ fn a_run_that_has_closed_again_tests_only_the_keys_that_it_knows() {
     run.test(&[1]);
     assert!(run.quota(1) > 0 && run.chain.members.is_stranger(&run.id(1)));
 }
+
+#[test]
+fn an_application_with_a_pass_is_refused() {
+    let mut run = open_run();
+    let mut one = run.application(1, 4.0);
+    let guest = run.invite(1, 100, 50).accept(run.chain.agreed.run, &run.keys[1]);
+    one.application.join.guest = Some(Box::new(guest));
+    one.signature = run.keys[1].sign(&one.application.body()).signature;
+    let refused = run.apply(&run.results(vec![one])).unwrap_err();
+    assert!(refused.to_string().contains("carries no pass"), "{refused}");
+    run.test(&[1]);
+}

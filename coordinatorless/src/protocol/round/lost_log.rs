@@ -6,7 +6,7 @@
 //! It relies on *witnesses*: validators that have their logs, and are so many that every quorum contains one of them.
 //!
 //! - **Rounds.** A round begins only after a quorum has decided the one before. So this peer has signed nothing beyond the round
-//!   after the witnesses' round. It votes as usual from then on.
+//!   after the witnesses' round. It votes as usual from then on, unless the list of validators changes first.
 //! - **Views.** Likewise, it has signed nothing beyond the view after the witnesses' highest one. It offers the next view in its
 //!   heartbeats, the others [skip to that view](common_view), and this peer resumes there.
 //! - **Locks.** If its forgotten precommit has helped to decide a record, a witness is locked on that record. So this peer proposes
@@ -56,10 +56,14 @@ impl LostLog {
     }
 
     /// Takes note of a decided record. Returns whether this peer may have signed something in the next round too.
-    pub fn on_decided(&mut self, round: Round, is_validator: bool) -> bool {
+    pub fn on_decided(&mut self, round: Round, is_validator: bool, has_new_list: bool) -> bool {
         self.attempt = Attempt::default();
         if !is_validator || self.last_round.is_some_and(|last| last <= round) {
             self.since = None;
+        }
+        if has_new_list {
+            // The new validators may have gone on without the witnesses.
+            self.last_round = None;
         }
         self.since.is_some()
     }
@@ -172,4 +176,23 @@ pub(in crate::protocol) fn common_view(ctx: &Context, peers: &Peers, own: View) 
     views.sort_unstable();
     let view = views.get(ctx.chain.validators()?.quorum() - 1)?;
     Some(*view).filter(|view| *view <= LAST_SKIPPED_VIEW)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn witnesses_say_nothing_about_the_rounds_of_another_list() {
+        let witnessed_in_round_7 = || LostLog {
+            since: Some(0),
+            last_round: Some(Round(8)),
+            ..LostLog::default()
+        };
+        for (changes_in, stays_suspended) in [(6, false), (7, true), (8, false)] {
+            let mut log = witnessed_in_round_7();
+            assert!(log.on_decided(Round(7), true, changes_in == 7));
+            assert_eq!(log.on_decided(Round(8), true, changes_in == 8), stays_suspended);
+        }
+    }
 }

@@ -119,7 +119,10 @@ impl State {
         });
         // The log is emptied only after the record is stored. So after a crash, this peer finds either the record or
         // its votes on it. The note of a lost log stays for as long as it matters.
-        let is_log_lost = self.lost_log.on_decided(round, next.is_validator(&self.ctx.me()));
+        let has_new_list = next.votes.weights() != self.ctx.chain.votes.weights();
+        let is_log_lost = self
+            .lost_log
+            .on_decided(round, next.is_validator(&self.ctx.me()), has_new_list);
         if !is_log_lost {
             self.out.push(Effect::ClearWal);
         }
