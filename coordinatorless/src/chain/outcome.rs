@@ -2,7 +2,6 @@
 
 use std::ops::Range;
 
-use crate::notice::Notice;
 use crate::types::*;
 
 /// A result of an owner's rules. [`ChainState::apply`](super::ChainState::apply) passes it on to the owners that it concerns.
@@ -10,8 +9,12 @@ use crate::types::*;
 /// A `round` is that of the work in question, and a `why` gives the reason in words for users.
 #[derive(Clone, Debug)]
 pub(super) enum Outcome {
-    /// Only users need to know this.
-    Notice(Notice),
+    /// Only users need to know of this fault of a peer.
+    Rejected {
+        from: PeerId,
+        kind: &'static str,
+        reason: String,
+    },
     /// The record counts a member's work.
     Trained {
         member: PeerId,

@@ -36,7 +36,7 @@ pub struct Record {
     pub state_root: Hash,
     /// Hash of the ledger of points after the round before this one.
     pub ledger_root: Hash,
-    /// Auditors' verdicts, sorted: at most 64, of which at most 16 contain a [`ReplayProof`]; more in a large run.
+    /// Auditors' verdicts, sorted: at most 64, of which at most 16 contain a [`ReplayProof`](super::ReplayProof); more in a large run.
     pub verdicts: Vec<SignedVerdict>,
     /// Proofs of double votes, at most 8, sorted by culprit (R22).
     pub evidence: Vec<Evidence>,

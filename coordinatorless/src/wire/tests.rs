@@ -395,7 +395,8 @@ proptest! {
         let signed = keys.sign(&body);
         let bytes = signed.to_link(keys.id(), run);
         prop_assert_eq!(&Signed::from_link(&bytes, keys.id(), run, Scheme::Ed25519).unwrap(), &signed);
-        let whole = matches!(body, Body::Proposal(_) | Body::Evidence(_));
+        let is_rare = matches!(body, Body::Amendment(_) | Body::Ballot(_) | Body::Name(_) | Body::Roster(_));
+        let whole = is_rare || matches!(body, Body::Proposal(_) | Body::Evidence(_) | Body::Report(_) | Body::Application(_));
         prop_assert_eq!(signed.to_frame().len() - bytes.len(), if whole { 0 } else { 2 + 32 + 32 });
         // A forwarding peer, and a peer in another run, send the whole frame.
         let other = Keys::new([6; 32], Scheme::Ed25519).id();

@@ -12,7 +12,12 @@ impl Transition<'_> {
         let (now, pay) = (self.now, Pay::new(&self.config.rewards));
         for outcome in outcomes {
             match outcome {
-                Outcome::Notice(notice) => self.notices.push(notice),
+                Outcome::Rejected { from, kind, reason } => self.notices.push(Notice::Rejected {
+                    from,
+                    kind,
+                    reason,
+                    count: 1,
+                }),
                 Outcome::Trained { member, tokens } => self.pay_work(pay, member, tokens),
                 Outcome::Audited { auditor, tokens } => self.next.ledger.grant_bounty(pay, auditor, now, tokens),
                 Outcome::Matched { member, is_reliable } => self.next.ledger.count_match(member, is_reliable),

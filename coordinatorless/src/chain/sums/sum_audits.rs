@@ -32,7 +32,7 @@ use crate::chain::membership::members::Member;
 use crate::chain::outcome::Outcome;
 use crate::chain::view::RunView;
 use crate::chain::violation::{RuleViolation, require};
-use crate::notice::Notice;
+
 use crate::types::*;
 use crate::voters::Voters;
 use crate::wire::Scheme;
@@ -44,7 +44,7 @@ pub const MAX_ACCUSATIONS: usize = 4;
 pub const MAX_UNPROVEN: usize = 1;
 /// The most reports in a record: the votes of all voters in the disputes that one record starts.
 pub const MAX_REPORTS: usize = 512;
-/// The kinds of [`Notice::Rejected`] that tell of a summer without inputs, and of a member with two commits.
+/// The kinds of [`Outcome::Rejected`] that tell of a summer without inputs, and of a member with two commits.
 pub const UNSHOWN: &str = "inputs of a sum";
 pub const DOUBLED: &str = "second commit";
 
@@ -288,10 +288,5 @@ fn is_over(run: RunView<'_>, since: Round) -> bool {
 }
 
 fn rejected(from: PeerId, kind: &'static str, reason: String) -> Outcome {
-    Outcome::Notice(Notice::Rejected {
-        from,
-        kind,
-        reason,
-        count: 1,
-    })
+    Outcome::Rejected { from, kind, reason }
 }

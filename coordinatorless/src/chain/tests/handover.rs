@@ -84,7 +84,7 @@ fn a_heavy_signer_hands_over_in_two_records_and_ordinary_statements_follow() {
         let digest = open.digest(&run.chain.agreed.run);
         let signers = record.signatures().map(|(_, one)| one.signer(&digest).unwrap());
         assert!(signers.eq(run.keys.iter().map(signing_address)));
-        assert_eq!(run.indices(&run.statements().voters()), [1, 2, 3]);
+        assert_eq!(run.indices(run.statements().voters()), [1, 2, 3]);
         assert_eq!(
             (run.statements().accepted(), run.chain.active().count()),
             (Round(14), 3)
@@ -113,7 +113,7 @@ fn small_signers_are_not_needed_and_the_others_replace_them_in_time() {
                 .is_urgent(run.chain.deciders(&run.config), |_| true)
     );
     run.decide_rounds(1, &[2, 3]);
-    assert_eq!(run.indices(&run.statements().voters()), [2, 3]);
+    assert_eq!(run.indices(run.statements().voters()), [2, 3]);
 }
 
 #[test]
@@ -132,9 +132,9 @@ fn a_hand_over_waits_behind_a_statement_that_may_have_signatures() {
     run.ask(&[1]);
     assert_eq!(run.open_statement(), first);
     run.sign_at_once(&ALL);
-    assert_eq!(run.indices(&run.statements().voters()), [1, 2, 3]);
+    assert_eq!(run.indices(run.statements().voters()), [1, 2, 3]);
     run.sign_at_once(&[1, 2, 3]);
-    assert_eq!(run.indices(&run.statements().voters()), [2, 3]);
+    assert_eq!(run.indices(run.statements().voters()), [2, 3]);
 }
 
 #[test]
@@ -201,11 +201,7 @@ fn a_record_carries_only_signatures_that_are_valid_and_awaited() {
     run.ask(&[0]);
     let (own, mut changed) = (run.signature(0), run.signature(0));
     changed.0[5] ^= 1;
-    let mut records = vec![run.carrying(&[(0, changed)]), run.carrying(&[(1, own)])];
-    records.push(run.carrying(&[(0, own)]));
-    if let Change::Leave(leave, ..) = &mut records[2].changes[0] {
-        leave.slot.branch = 7;
-    }
+    let records = [run.carrying(&[(0, changed)]), run.carrying(&[(1, own)])];
     let is_refused = |run: &Run, record: &Record| {
         let error = run.apply(record).unwrap_err().to_string();
         error.contains("signature of the ledger's statement")

@@ -49,7 +49,7 @@ fn members_sign_a_statement_once_it_is_final_and_name_who_signs_the_next() {
         (run.statements().accepted(), &run.statements().open()),
         (Round(6), &None)
     );
-    assert_eq!(voters_hash(&run.statements().voters()), open.statement.voters);
+    assert_eq!(voters_hash(run.statements().voters()), open.statement.voters);
     run.decide_rounds(3, &[0, 1, 2, 3]);
     assert_eq!(run.statements().open().unwrap().statement.round, Round(9));
 }
@@ -165,7 +165,7 @@ fn voters_are_named_anew_only_if_much_weight_has_moved() {
             .find(|voter| voter.member == run.keys[member].id())
             .map_or(0, |voter| voter.weight)
     };
-    let after = &run.statements().voters();
+    let after = run.statements().voters();
     assert_eq!(weight(&before, 3), weight(&before, 0));
     assert!(weight(after, 3) * 2 < weight(after, 0), "{after:?}");
 }

@@ -122,9 +122,8 @@ fn without_enough_witnesses_validators_vote_only_on_their_owners_word() {
     let suspended = duties.iter().filter(|(_, duty)| duty.voting == Voting::Suspended);
     assert_eq!(suspended.count(), 3);
 
-    for at in 1..3 {
-        let state = bench.peers[at].state.take();
-        bench.peers[at].state = state.map(|state| state.voting_without_log(true));
+    for peer in &mut bench.peers[1..3] {
+        peer.state = peer.state.take().map(|state| state.voting_without_log(true));
     }
     assert!(
         bench.until(200, |bench| bench.round(3) >= Round(12)),
