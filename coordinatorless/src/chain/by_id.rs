@@ -43,7 +43,7 @@ impl<T: Copy + Default> ById<T> {
     }
 }
 
-/// Of several values for one peer, the last stays.
+/// A peer that has several values keeps the last one.
 impl<T> FromIterator<(PeerId, T)> for ById<T> {
     fn from_iter<I: IntoIterator<Item = (PeerId, T)>>(values: I) -> Self {
         let mut sorted = BTreeMap::new();

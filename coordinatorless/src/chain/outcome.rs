@@ -1,4 +1,4 @@
-//! What an owner of the state tells the chain about the parts of other owners.
+//! Outcomes: an owner of the state returns one when its rules concern another owner's part.
 
 use std::ops::Range;
 

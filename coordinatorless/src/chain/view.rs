@@ -51,7 +51,7 @@ impl<'a> RunView<'a> {
         self.charter.batch_tokens(self.config, self.next_round())
     }
 
-    /// What work earns in the next round.
+    /// The pay for work in the next round.
     pub fn pay(self) -> Pay<'a> {
         Pay::new(&self.config.rewards)
     }

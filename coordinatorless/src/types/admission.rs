@@ -1,4 +1,4 @@
-//! What a peer signs to become a member: a request (R18), with a pass or with the result of an entry test (R38).
+//! Requests to join (R18). A peer signs one to become a member, and may add a pass or the result of an entry test (R38).
 
 use rkyv::{Archive, Deserialize, Serialize};
 

@@ -80,7 +80,7 @@ pub struct Proposal {
     pub record: Record,
 }
 
-/// What a record changes, besides counting work and judging it.
+/// A record's change to the members, the settings, the open statement or the sums.
 ///
 /// The stored records of releases have this layout too, with the first three variants. So these keep their places, and no variant
 /// may be larger than the first.
@@ -124,7 +124,7 @@ pub struct ReleasedJoin {
     pub(crate) payout_address: String,
 }
 
-/// What a change is about. A record has at most one change for each subject, in this order.
+/// The subject of a change. A record has at most one change for each subject, in this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Subject {
     Member(PeerId),

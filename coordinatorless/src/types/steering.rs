@@ -1,4 +1,4 @@
-//! What members sign to change a run (R32, R33). [`crate::chain::amendments`] has the rules.
+//! Amendments and ballots, which members sign to change a run (R32, R33). [`crate::chain::amendments`] has the rules.
 
 use rkyv::{Archive, Deserialize, Serialize};
 

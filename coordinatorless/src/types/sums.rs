@@ -1,4 +1,4 @@
-//! What summers and voters sign about sums by slice (R35 to R37, R41). [`crate::chain::slices`] has the rules.
+//! The messages about sums by slice (R35 to R37, R41), which summers and voters sign. [`crate::chain::slices`] has the rules.
 
 use rkyv::{Archive, Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! What follows from one verdict in a record (R25): a bounty and a proof for a match, and a dispute for all others.
+//! The results of a record's verdicts (R25). A match earns a bounty and proves its member, and any other finding opens a dispute.
 
 use super::{AuditableRound, Audits, Claim, Dispute};
 use crate::chain::by_id::number_of;
