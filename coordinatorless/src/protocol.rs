@@ -542,7 +542,13 @@ impl State {
     fn send_heartbeat(&mut self) {
         let (held, speeds) = (self.contributions.held_members(), self.speed_tests.bits(&self.ctx));
         let was_away = self.absence.was_away(&self.ctx);
-        let duty = self.ctx.chain.is_validator(&self.ctx.me()).then(|| self.duty());
+        let duty = match self.ctx.chain.is_validator(&self.ctx.me()) {
+            true => Some(self.duty()),
+            false => self.ctx.observing.then(|| Duty {
+                voting: Voting::Suspended,
+                ..Duty::default()
+            }),
+        };
         self.peers
             .send_heartbeat(&self.ctx, held, speeds, was_away, duty, &mut self.out);
     }

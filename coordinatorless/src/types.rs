@@ -502,7 +502,7 @@ pub struct Heartbeat {
     pub speeds: u32,
     /// `None` if the sender is no member, or has not reported on this round yet.
     pub presence: Option<Presence>,
-    /// `None` unless the sender is a validator.
+    /// `None` unless the sender is a validator, or has lost its log.
     pub duty: Option<Duty>,
 }
 
@@ -516,12 +516,12 @@ pub struct Duty {
     pub backlog: u16,
 }
 
-/// Says whether a validator has its log of votes (restart, R19).
+/// Says whether a member has its log of votes (restart, R19).
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub enum Voting {
     #[default]
     Usual,
-    /// The validator has lost its log, and does not vote.
+    /// The member has lost its log, and does not vote.
     Suspended,
     /// The validator has lost its log, and votes because the round needs its vote.
     Resumed,

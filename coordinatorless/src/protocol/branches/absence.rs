@@ -180,7 +180,8 @@ impl Absence {
             return Vec::new();
         }
         let voters = ctx.voters.iter().map(|(id, _)| id);
-        let mut missing: Vec<PeerId> = voters.filter(|id| !peers.is_alive(ctx, now, id)).collect();
+        let is_missing = |id: &PeerId| !peers.is_alive(ctx, now, id) && !peers.is_observer(ctx, now, id);
+        let mut missing: Vec<PeerId> = voters.filter(is_missing).collect();
         let weight = |id: &PeerId| ctx.voters.weight_of(id);
         let absent: u64 = missing.iter().map(weight).sum();
         let left = missing.iter().filter(|id| self.signed_off.contains_key(id));

@@ -252,12 +252,6 @@ impl Peers {
         out: &mut Outbox,
     ) {
         self.is_scheduled = false;
-        // A peer that lost its log (R19) sends no heartbeats while it hears others, unless it is a validator and reports the loss.
-        // If it hears nobody, it may have been evicted, and then others answer only after it has sent something.
-        let hears_others = self.heard.values().any(|(at, _)| at + SUSPECT_AFTER > ctx.now);
-        if ctx.observing && hears_others && duty.is_none() {
-            return;
-        }
         let members = ctx.topology.len();
         let member = |index: usize| ctx.topology.member_at(index).unwrap_or_default();
         // A peer without a vote has the same watchers for all members, so it collects their reports once.
@@ -284,7 +278,7 @@ impl Peers {
 
         // A leaver delivers nothing further, so no proposer or summer should wait for it. That may be this peer itself.
         let has_finished = ctx.leaving && !was_away && own.is_some_and(|own| !held.contains(&own));
-        let only_serves = ctx.is_server || has_finished || (ctx.observing && duty.is_some());
+        let only_serves = ctx.is_server || has_finished || ctx.observing;
         if only_serves {
             self.servers.insert(ctx.me());
         } else if !ctx.leaving {
@@ -377,9 +371,23 @@ impl Peers {
         self.heartbeats().filter(move |(_, heartbeat)| heartbeat.slot == slot)
     }
 
-    /// Whether this peer itself has heard the member within `time`.
+    /// Whether this peer itself has heard the member within `time`. A member that observes without its log (R19) counts as unheard,
+    /// so that nobody waits for its vote. Only a validator may resume voting in that round.
     pub fn heard_within(&self, ctx: &Context, now: Micros, id: &PeerId, time: Micros) -> bool {
-        *id == ctx.me() || self.heard.get(id).is_some_and(|(at, _)| at + time > now)
+        *id == ctx.me() || (self.has_spoken_within(now, id, time) && !self.says_it_observes(ctx, id))
+    }
+
+    /// Whether a member that is no validator runs without its log. It shares its records, but does not vote in this round.
+    pub fn is_observer(&self, ctx: &Context, now: Micros, id: &PeerId) -> bool {
+        self.has_spoken_within(now, id, SUSPECT_AFTER) && self.says_it_observes(ctx, id)
+    }
+
+    fn has_spoken_within(&self, now: Micros, id: &PeerId, time: Micros) -> bool {
+        self.heard.get(id).is_some_and(|(at, _)| at + time > now)
+    }
+
+    fn says_it_observes(&self, ctx: &Context, id: &PeerId) -> bool {
+        self.voting(id) == Voting::Suspended && !ctx.chain.is_validator(id)
     }
 
     fn hears(&self, ctx: &Context, now: Micros, id: &PeerId) -> bool {

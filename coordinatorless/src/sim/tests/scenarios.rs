@@ -16,7 +16,7 @@ const SEVEN: [&str; 7] = [
 ];
 
 /// Scenarios that failed once.
-const REGRESSIONS: [&str; 15] = [
+const REGRESSIONS: [&str; 16] = [
     include_str!("../../../scenarios/regressions/own_branch_refused.toml"),
     include_str!("../../../scenarios/regressions/lapse_locked.toml"),
     include_str!("../../../scenarios/regressions/silent_without_log.toml"),
@@ -32,6 +32,7 @@ const REGRESSIONS: [&str; 15] = [
     include_str!("../../../scenarios/regressions/locked_by_the_other_process.toml"),
     include_str!("../../../scenarios/regressions/claimed_while_listening.toml"),
     include_str!("../../../scenarios/regressions/last_back_with_one_more_record.toml"),
+    include_str!("../../../scenarios/regressions/observers_that_repeat_evidence.toml"),
 ];
 
 /// The seven scenarios, small enough for a test.
