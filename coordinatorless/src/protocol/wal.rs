@@ -6,7 +6,7 @@
 //! 1   this peer's regroup statement, written before it is sent
 //! 2   the statements with which this peer began a branch, written before it signs anything there
 //! 3   a note that an earlier log was lost: this peer does not know what it signed in this round
-//! 4   this peer's commit to a round that sums by slice, in which a second one would be an offence
+//! 4   this peer's commit, if the run has validators, or sums by slice and so treats a second one as an offence
 //! 5   the roster with which this founder began round 1
 //! ```
 //! A regroup statement names the members with which a peer would continue on a new branch, after the quorum was lost.

@@ -88,8 +88,12 @@ impl Driver {
                 .call(|spread, _| spread.hold(round, hash, shard.len() as u64));
         }
         // The commit of a round that sums by slice lists only the index of the pieces.
-        let pieces = (trained.shards.len() > hashes.len()).then(|| context.pieces.clone());
-        if let Some(pieces) = &pieces {
+        let is_sliced = trained.shards.len() > hashes.len();
+        // In both cases, a restarted peer sends its commit again instead of training anew.
+        let pieces = (is_sliced || self.state.chain().has_validators()).then(|| context.pieces.clone());
+        if let Some(pieces) = pieces.as_ref().filter(|_| !is_sliced) {
+            pieces.keep_until_decided(round, hashes.iter().copied());
+        } else if let Some(pieces) = &pieces {
             let index = trained
                 .shards
                 .first()

@@ -65,6 +65,11 @@ impl Pieces {
         lock(&self.kept).entry(round).or_default().extend(blobs);
     }
 
+    /// Keeps blobs until the record of `round` has taken over that duty, or has left them out.
+    pub fn keep_until_decided(&self, round: Round, blobs: impl IntoIterator<Item = Hash>) {
+        self.keep(Round(round.0.saturating_sub(self.rounds)), blobs);
+    }
+
     /// Forgets the blobs that nobody needs after the record of `decided`.
     pub fn forget(&self, decided: Round) {
         lock(&self.kept).retain(|round, _| round.0.saturating_add(self.rounds) >= decided.0);

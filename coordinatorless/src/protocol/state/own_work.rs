@@ -26,7 +26,7 @@ impl State {
         }
     }
 
-    /// The commit that this peer has signed for the round in progress, if the round sums by slice.
+    /// The commit that this peer has signed for the round in progress, if it logs its commits.
     fn logged_commit(&self) -> Option<&Commit> {
         self.logged_commits.iter().find(|commit| commit.slot == self.ctx.slot())
     }
@@ -65,7 +65,9 @@ impl State {
             let warning = format!("this peer's own contribution breaks a rule and was not sent: {violation}");
             return self.out.warn(warning);
         }
-        if self.ctx.is_sliced() && self.logged_commit().is_none() {
+        // With validators, the round may wait for longer than this peer runs, and its work must not be lost or done twice.
+        let outlasts_restart = self.ctx.is_sliced() || (self.ctx.chain.has_validators() && !self.ctx.is_idle());
+        if outlasts_restart && self.logged_commit().is_none() {
             self.out.push(Effect::Persist(wal::commit(&contribution.commit)));
             self.logged_commits.push(contribution.commit.clone());
         }

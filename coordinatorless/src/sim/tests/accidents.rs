@@ -192,6 +192,23 @@ fn a_leaver_stays_until_its_round_is_opened_or_else_withdraws_it() {
 }
 
 #[test]
+fn a_member_that_restarts_while_the_run_waits_does_not_train_its_round_again() {
+    let faults = vec![
+        fault(5.0, &[2, 3], FaultKind::Crash),
+        fault(60.0, &[4], FaultKind::Crash),
+        fault(90.0, &[4], FaultKind::Restart),
+        fault(100.0, &[2, 3], FaultKind::Restart),
+    ];
+    let (conditions, mut scenario) = quick_run(4, 1, faults);
+    (scenario.timing.train_secs, scenario.timing.collect_secs) = (40.0, 50.0);
+    (scenario.rounds, scenario.speeds) = (1, vec![1.0, 1.0, 1.0, 1.0, 0.0003]);
+    let measured = played(&conditions, &scenario);
+    let work = &measured.records[0].record.contributions;
+    assert!(work.iter().any(|one| one.member == scenario.keys(4).id()));
+    assert!(measured.report.virtual_secs < 120.0, "{}", measured.report.virtual_secs);
+}
+
+#[test]
 fn a_validator_that_was_behind_reports_no_missing_opening() {
     let mut bench = four_validators(1);
     bench.groups = vec![(0..3).collect(), [3].into()];
