@@ -21,9 +21,15 @@ use crate::peer::steering::ready;
 
 #[derive(Debug, Args)]
 pub struct ProposeArgs {
-    /// Change a setting, such as training.optimizer.lr=0.001, paused=true, end_tokens=2B, stewards=ID,ID, validators=ID,ID or barred=ID. Repeat it for several.
+    /// Change a setting, such as training.optimizer.lr=0.001, paused=true, end_tokens=2B, stewards=ID,ID, validators=ID,ID or max_members=40. Repeat it for several.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
+    /// Remove this member from the run, besides those that are barred already. It keeps its points. Repeat it for several.
+    #[arg(long, value_name = "ID")]
+    bar: Vec<String>,
+    /// End the run with the model that it has when the amendment passes. All points then become final.
+    #[arg(long)]
+    end: bool,
     /// Go back to the model after this round, which must have a snapshot. All points stay.
     #[arg(long, value_name = "ROUND")]
     restore: Option<u64>,
@@ -65,6 +71,10 @@ pub fn run(args: &ProposeArgs) -> Result<()> {
     let members = known_ids(&present, Some(chain));
     let mut amendment = Amendment::new(chain.view(first), author, args.reason.trim().to_owned());
     let mut set = values::read(&args.sets, &present, &members)?;
+    values::add_barred(&mut set, &args.bar, &present, &members)?;
+    if args.end {
+        values::add_end(&mut set, chain.model_tokens())?;
+    }
     values::add_micro_batch(&mut set, first);
     set.extend(text.set);
     amendment.set = set.into_iter().collect();

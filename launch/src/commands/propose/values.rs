@@ -55,6 +55,43 @@ pub fn read(sets: &[String], present: &RunConfig, members: &[PeerId]) -> Result<
     Ok(all)
 }
 
+/// Appends the members that the options `--bar` name to the list of barred keys.
+///
+/// # Errors
+/// An option names no member, or one that is barred already (exit code 2).
+pub fn add_barred(all: &mut Set, named: &[String], present: &RunConfig, members: &[PeerId]) -> Result<()> {
+    if named.is_empty() {
+        return Ok(());
+    }
+    let amended = present.with(&Vec::from_iter(all.clone())).map_err(usage)?;
+    let old = amended.to_typed().steering.barred;
+    let mut barred = BTreeSet::from_iter(old.iter().copied());
+    for name in named {
+        let wrong = |why: String| usage(format!("--bar {}: {why}", printable(name)));
+        let id = id_of(name, members).map_err(wrong)?;
+        if old.contains(&id) {
+            return Err(wrong("this key is barred already".to_owned()));
+        }
+        barred.insert(id);
+    }
+    let list = Value::from(Vec::from_iter(barred.iter().map(PeerId::to_string)));
+    all.insert(keys::BARRED.to_owned(), list.to_string());
+    Ok(())
+}
+
+/// Sets the run's end to the tokens that the model has.
+///
+/// # Errors
+/// The options name another end too (exit code 2).
+pub fn add_end(all: &mut Set, model_tokens: u64) -> Result<()> {
+    match all.insert(keys::END_TOKENS.to_owned(), model_tokens.max(1).to_string()) {
+        Some(_) => Err(usage(
+            "--end ends the run now, but --set names another end; leave one of them out",
+        )),
+        None => Ok(()),
+    }
+}
+
 /// Adds the `micro_batch` that suits a new batch. Members compute no more sequences at once than under the run's `first`
 /// settings, so they need no more memory.
 pub fn add_micro_batch(all: &mut Set, first: &RunConfig) {
@@ -132,6 +169,7 @@ fn value_of(key: &str, text: &str, present: &RunConfig, members: &[PeerId]) -> R
             let ids: BTreeSet<PeerId> = items().map(|digits| id_of(digits, members)).collect::<Result<_, _>>()?;
             Some(ids.iter().map(PeerId::to_string).collect::<Vec<_>>().into())
         }
+        keys::END_TOKENS if text.eq_ignore_ascii_case("now") => return Err("to end the run now, use --end".to_owned()),
         MIRRORS => Some(items().collect::<Vec<_>>().into()),
         _ if is_none && !present.value(key).is_some_and(|value| value.is_bool()) => None,
         _ if key == keys::OPEN => Some(of_right_kind(typed_value(key, text), Some(false.into()))?),
@@ -228,6 +266,21 @@ mod tests {
     }
 
     #[test]
+    fn barring_appends_to_the_list() {
+        let members = [PeerId([0xab; 32]), PeerId([0xac; 32])];
+        let file = format!("barred = ['{}']", members[1]);
+        let config = RunPlan::parse(&file, &[], Path::new(".")).unwrap().draft().unwrap();
+        let bar = |name: &str| {
+            let mut all = Set::new();
+            add_barred(&mut all, &[name.to_owned()], &config, &members).map(|()| all)
+        };
+        let amended = config.with(&Vec::from_iter(bar("ab").unwrap())).unwrap();
+        assert_eq!(amended.to_typed().steering.barred, members);
+        assert!(bar("ac").unwrap_err().to_string().contains("barred already"));
+        assert!(bar("a").unwrap_err().to_string().contains("2 members"));
+    }
+
+    #[test]
     fn a_wrong_key_or_value_gets_the_remedy() {
         for (wrong, words) in [
             ("training.seq_len=512", "successor run"),
@@ -246,6 +299,7 @@ mod tests {
                 "--set training.schedule.shape: unknown",
             ),
             ("end_tokens=1,5B", "point before its decimals"),
+            ("end_tokens=now", "use --end"),
             ("paused=maybe", "true or false"),
         ] {
             let message = set(&[wrong]).unwrap_err().to_string();
