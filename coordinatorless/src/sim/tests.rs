@@ -7,6 +7,7 @@ mod absence;
 mod accidents;
 mod bench;
 mod countersignatures;
+mod day;
 mod digests;
 mod ending;
 mod forwarding;

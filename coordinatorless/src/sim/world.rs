@@ -469,7 +469,7 @@ impl World {
         self.run_until(Self::is_done);
     }
 
-    fn run_until(&mut self, is_done: impl Fn(&Self) -> bool) {
+    pub fn run_until(&mut self, is_done: impl Fn(&Self) -> bool) {
         let limit = (self.scenario.limit_secs * 1e6) as Micros;
         while let Some(&Reverse((at, _, key))) = self.queue.peek() {
             self.now = at;
