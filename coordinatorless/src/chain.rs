@@ -13,7 +13,7 @@
 //! | [`Batches`] | the place in the text, and the counted tokens | R7 |
 //! | [`Members`](members::Members) | status, recent work, speeds and trust | R7, R15, R18, R39 |
 //! | [`Guests`](guests::Guests) | the seats of passes | R16 |
-//! | [`Strangers`] | entry tests and waivers | R38, R39 |
+//! | [`Strangers`] | entry tests, waivers and the queue | R38, R39 |
 //! | [`Votes`] | weights, and the order of proposers | R5, R10 |
 //! | [`Friends`] | frozen weights, and a contested time | R5, R21 |
 //! | [`Validators`] | their list, and the chances of their audits | R43, R46, R47 |

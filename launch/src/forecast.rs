@@ -71,6 +71,8 @@ const MESSAGE_BYTES: f64 = 1200.0;
 #[derive(Clone, Debug, Serialize)]
 pub struct Forecast {
     pub members: usize,
+    /// The further applicants, which wait in the queue of a full run.
+    pub waiting: usize,
     /// The steps of the fastest card.
     pub steps: u64,
     pub steps_limited_by: Limit,
@@ -184,8 +186,12 @@ pub struct Alone {
 impl Forecast {
     /// # Errors
     /// The run's settings are not valid (exit code 2).
-    pub fn of(plan: &RunPlan, members: usize, machine: &Machine) -> Result<Self> {
+    pub fn of(plan: &RunPlan, applicants: usize, machine: &Machine) -> Result<Self> {
         let config = plan.draft()?;
+        let members = match config.to_typed().steering.max_members {
+            seats if seats > 0 && plan.is_open => seats.min(applicants),
+            _ => applicants,
+        };
         let scaled = Scaled::of(&config, members)?;
         let sum_noise = scaled
             .slices
@@ -284,6 +290,7 @@ impl Forecast {
         let validators = growth.map(|growth| ValidatorForecast::of(&with_originals, machine, &growth, &traffic));
         let mut forecast = Self {
             members,
+            waiting: applicants - members,
             steps,
             steps_limited_by: cards.fastest().limited_by,
             wait_secs: (cards.longest_secs() - train_secs).max(0.0) + overtime,
@@ -334,10 +341,14 @@ impl Forecast {
         Vec::from_iter(self.validators.iter().flat_map(|one| one.lines(self.members, machine)))
     }
 
+    /// Returns the part of a round that `timing.collect_secs` must cover. The deadline adds the exchange by itself (R44).
+    fn secs_within_deadline(&self) -> f64 {
+        self.round_secs - self.exchange_secs + self.audit_secs
+    }
+
     /// Returns what the founder should know about the run's validators, if it has any.
     fn validator_warnings(&self, config: &RunConfig) -> Vec<String> {
-        // The deadline adds the exchange by itself (R44).
-        let needed = self.round_secs - self.exchange_secs + self.audit_secs;
+        let needed = self.secs_within_deadline();
         Vec::from_iter(
             self.validators
                 .iter()

@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | a place, and batches | the work that it shows in the *entry test*, which all newcomers take in the same round | `places`, `schedule`, `quotas` |
 //! | both without a test | a recent matching audit, if few keys rely on that | `waivers` |
+//! | a place in a full run | a test, and then its turn | `queue` |
 //! | a lasting account | points that it has kept, and more work if the ledger is large | `money/vesting` |
 //!
 //! The *trusted* keys are exempt (`membership/members`). All other keys are *strangers*. A stranger is a *newcomer* until its recent work entitles
@@ -16,6 +17,7 @@
 //! and go away whenever an auditor asks.
 
 pub(crate) mod places;
+mod queue;
 mod quotas;
 mod schedule;
 mod waivers;
@@ -46,6 +48,8 @@ pub struct Strangers {
     recent_until: ById<u64>,
     /// The tokens that each active holder of a waiver is entitled to in a round.
     waived: ById<u64>,
+    /// The applicants that wait for a place, the next one first, each with its request from the last test.
+    queue: Vec<(PeerId, Join)>,
 }
 
 impl Strangers {

@@ -161,6 +161,18 @@ impl<'a> RunView<'a> {
         self.members.active().count() >= self.max_members()
     }
 
+    /// The number of active members from which on strangers wait in the queue.
+    pub fn seats(self) -> usize {
+        match self.settings().steering.max_members {
+            0 => self.max_members(),
+            seats => seats.min(self.max_members()),
+        }
+    }
+
+    pub fn free_seats(self) -> usize {
+        self.seats().saturating_sub(self.members.active().count())
+    }
+
     /// The bytes for whose shards a commit has room. If the run sums by slice, a commit lists only the index of its pieces.
     fn longest_contribution(self) -> u64 {
         match self.charter.slicing(self.config, self.next_round()) {

@@ -8,6 +8,7 @@ use toml::{Table, Value};
 
 use super::setting::{Amended, is_default, settings};
 use super::{ConfigError, DEFINED, PROTOCOL, RunConfig, one_line, read_table};
+use crate::chain::members::MAX_MEMBERS;
 use crate::notice::printable;
 use crate::types::PeerId;
 
@@ -52,6 +53,10 @@ settings! {
         /// With 0, it is half of `membership.max_quota`.
         #[serde(skip_serializing_if = "is_default")]
         pub audit_steps: u64 = 0, within 0..=1 << 20, amended ByHand, acts always;
+        /// Strangers wait in a queue while an open run has this many members. The holders of a pass do not wait.
+        /// With 0, only the room in a record limits the members.
+        #[serde(skip_serializing_if = "is_default")]
+        pub max_members: usize = 0, within 0..=MAX_MEMBERS, amended ByHand, acts always;
     }
 }
 
@@ -76,6 +81,7 @@ pub mod keys {
     pub const TRACE_BOUND: &str = "verification.trace_bound";
     pub const VALIDATORS: &str = "training.steering.validators";
     pub const AUDIT_STEPS: &str = "training.steering.audit_steps";
+    pub const MAX_MEMBERS: &str = "training.steering.max_members";
 }
 
 /// The keys of the settings that an amendment may change. This crate cannot see the definitions of the trainer's settings, so

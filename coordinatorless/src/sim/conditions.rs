@@ -45,6 +45,9 @@ pub struct Conditions {
     /// The founders that are the run's first validators (R43). The run is then open unless it is private, and halts without their quorum.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub validators: Vec<usize>,
+    /// The number of members from which on the strangers of a run with validators wait in a queue (R38).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_members: Option<usize>,
 }
 
 /// The peers' hardware. A machine does one job at a time, a replay takes as long as training, and invented work takes no time.
@@ -110,6 +113,7 @@ impl Conditions {
             "wait_secs",
             "absences",
             "validators",
+            "max_members",
         ]
         .into_iter()
         .filter_map(|key| file.remove_entry(key));
@@ -202,7 +206,9 @@ impl Conditions {
                 ("rewards.vesting_rounds", vesting_rounds.to_string()),
                 ("membership.on_quorum_loss", "'halt'".to_owned()),
             ];
-            *config = config.with(&set.map(|(key, value)| (key.to_owned(), value)))?;
+            let seats = self.max_members.map(|seats| (keys::MAX_MEMBERS, seats.to_string()));
+            let set = set.into_iter().chain(seats).map(|(key, value)| (key.to_owned(), value));
+            *config = config.with(&Vec::from_iter(set))?;
         }
         Ok(())
     }

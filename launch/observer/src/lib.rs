@@ -64,6 +64,7 @@ pub mod plain;
 pub mod relay_limit;
 pub mod repairs;
 pub mod rest;
+pub mod seats;
 pub mod sets;
 pub mod signals;
 pub mod slots;

@@ -34,6 +34,11 @@ pub enum Place {
         test: Option<u64>,
         risk: Risk,
     },
+    /// The peer has passed the entry test, and has this `place` among so many `waiting` applicants.
+    Queued {
+        place: usize,
+        waiting: usize,
+    },
     /// A newcomer in a run with validators. If it `waits`, their audits have no room for its first step yet.
     Trainee {
         waits: bool,
@@ -70,11 +75,15 @@ impl Place {
         }
         let awaits_test = chain.strangers.awaits_test(chain.view(config), me);
         if chain.is_idle(config) {
-            return if awaits_test && !is_active {
+            return if (awaits_test || chain.strangers.place_in_queue(me).is_some()) && !is_active {
                 Self::AwaitsResumption
             } else {
                 Self::Member
             };
+        }
+        if let Some(place) = chain.strangers.place_in_queue(me) {
+            let waiting = chain.strangers.queue_length();
+            return Self::Queued { place, waiting };
         }
         let next_test = chain
             .strangers
@@ -104,6 +113,7 @@ impl Place {
                 | Self::AwaitsResumption
                 | Self::TooLate
                 | Self::Applicant { .. }
+                | Self::Queued { .. }
                 | Self::Trainee { waits: true, .. }
         )
     }
@@ -112,6 +122,14 @@ impl Place {
     pub fn entry_test(self) -> Option<u64> {
         match self {
             Self::Applicant { test, .. } => test,
+            _ => None,
+        }
+    }
+
+    /// The peer's place in the queue of a full run.
+    pub fn in_queue(self) -> Option<usize> {
+        match self {
+            Self::Queued { place, .. } => Some(place),
             _ => None,
         }
     }
@@ -135,6 +153,9 @@ impl Place {
             Self::Applicant { test: Some(test), risk } => format!(
                 "This peer takes the entry test in round {test}. If it passes, its work counts from round {}.{risk}",
                 test + 1
+            ),
+            Self::Queued { place, waiting } => format!(
+                "The run is full, and this peer has place {place} of {waiting} in its queue. Keep it running: it repeats the entry test now and then, and trains when its turn comes."
             ),
             Self::Trainee { waits: true, .. } => "This peer is admitted, and waits until the validators have time to audit its first step.".to_owned(),
             Self::Trainee { test, .. } => format!("This peer's work counts. It gets more steps as its points grow.{}", further_test(test)),

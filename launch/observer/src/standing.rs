@@ -5,6 +5,7 @@ use coordinatorless::config::RunConfig;
 use serde::{Deserialize, Serialize};
 
 use crate::place::Place;
+use crate::seats::Seats;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -17,6 +18,12 @@ pub struct Standing {
     pub founder: Option<String>,
     /// The round of the entry test that this peer waits for, or takes.
     pub entry_test: Option<u64>,
+    /// The size of an open run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub seats: Option<Seats>,
+    /// This peer's place in the queue of a full run, from 1 on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub queue_place: Option<usize>,
     /// Says when this peer's work counts and votes. Absent unless it is a newcomer in an open run.
     pub place: Option<String>,
     /// Names the validators, and says what the run survives. Absent in a run without any.
@@ -32,6 +39,8 @@ impl Standing {
             founder: founder(chain, config).filter(|_| !chain.has_validators()),
             validators: crate::validators::in_words(chain),
             entry_test: place.entry_test(),
+            seats: Seats::of(chain, config),
+            queue_place: place.in_queue(),
             place: place.in_words(),
         }
     }

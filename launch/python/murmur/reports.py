@@ -261,6 +261,7 @@ class Alone(TypedDict):
 
 class Forecast(TypedDict):
     members: int
+    waiting: int
     steps: int
     steps_limited_by: str
     cards: list[dict[str, Any]]

@@ -122,7 +122,7 @@ impl InitArgs {
 }
 
 pub fn run(args: &InitArgs) -> Result<()> {
-    let recipe = Recipe::new(&args.wish()?)?;
+    let mut recipe = Recipe::new(&args.wish()?)?;
     // The figures are those of the written file, which has to pass the checks of `murmur new`.
     let (variants, plan) = recipe.read_back()?;
     if let Some(from) = &plan.from {
@@ -131,6 +131,13 @@ pub fn run(args: &InitArgs) -> Result<()> {
     let expected = Expected::of(&plan)?;
     let (machine, length) = (expected.machine(&plan), length_in_words(&plan, &expected)?);
     let forecast = Forecast::of(&plan, expected.members, &machine)?;
+    let crowd = plan
+        .is_open
+        .then(|| forecast.largest_crowd(&plan, &machine))
+        .transpose()?;
+    if let Some(crowd) = &crowd {
+        recipe.limit_members(crowd.members);
+    }
     let mut warnings = recipe.warnings(&forecast);
     warnings.extend(Adviser::new(&variants, &plan, &machine, &forecast)?.warnings());
     warnings.extend(
@@ -171,7 +178,8 @@ pub fn run(args: &InitArgs) -> Result<()> {
     for need in memory.into_iter().chain(relay_advice(&plan, &forecast)) {
         stderr.line(&need);
     }
-    for line in forecast.validators_in_words(&machine) {
+    let limit = crowd.and_then(|crowd| crowd.limit_in_words());
+    for line in forecast.validators_in_words(&machine).into_iter().chain(limit) {
         stderr.line(&line);
     }
     if let Some(count @ 2..) = args.validators {

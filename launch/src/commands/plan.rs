@@ -157,7 +157,7 @@ fn report(args: &PlanArgs) -> Result<Report> {
     let forecasts = counts.iter().map(|members| Forecast::of(&plan, *members, &machine));
     let forecasts = forecasts.collect::<Result<Vec<_>>>()?;
     let largest = forecasts.last().ok_or_else(|| usage("--members: name a number"))?;
-    expected.members = counts[0];
+    expected.members = forecasts[0].members;
     let rates = format!("It trains with {}.", plan.rates_in_words(forecasts[0].rounds));
     let mut summary = vec![plan.size(), length_in_words(&plan, &expected)?, rates];
     summary.push(plan.kind_in_words().to_owned());
@@ -402,7 +402,12 @@ fn validator_rows(of: &ValidatorForecast) -> [(&'static str, String, bool); 10] 
 
 /// Returns a table with a column for each forecast.
 fn table(forecasts: &[Forecast]) -> Vec<String> {
-    let columns: Vec<_> = forecasts.iter().map(rows).collect();
+    let mut columns: Vec<_> = forecasts.iter().map(rows).collect();
+    if forecasts.iter().any(|one| one.waiting > 0) {
+        for (column, one) in columns.iter_mut().zip(forecasts) {
+            column.insert(1, ("  others in the queue", thousands(one.waiting as u64), false));
+        }
+    }
     let names = columns.iter().take(1).flatten().map(|(name, ..)| name);
     let line = |(row, name): (usize, _)| {
         let cells = columns.iter().map(|column| format!("{:>17}", column[row].1));

@@ -8,6 +8,11 @@ use crate::forecast::rounds::GOOD_SHARE;
 use crate::run_file::{LONG_VERDICT_ROUNDS, choose, vesting_with_validators};
 
 impl Recipe {
+    pub fn limit_members(&mut self, most: usize) {
+        let why = "The validators can audit and carry so many; further applicants wait in a queue.";
+        self.plan.choices.add("max_members", &most, why);
+    }
+
     /// Chooses the budget and the escrow of the validators' audits, once the time for a verdict is known.
     pub(super) fn choose_for_validators(&mut self) {
         let (plan, expected) = (&mut self.plan, &self.wish.expected);

@@ -48,7 +48,7 @@ impl Kind {
         Ok(Self {
             is_open,
             is_private: !is_open && (options.is_private || has_validators || had_inviters),
-            validated: Validated::of(settings.audit_steps, has_validators)?,
+            validated: Validated::of(settings, predecessor, has_validators)?,
         })
     }
 }

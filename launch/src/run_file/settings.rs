@@ -49,6 +49,7 @@ pub(super) struct Settings {
     #[serde(default, deserialize_with = "read_validators")]
     pub validators: Option<Vec<String>>,
     pub audit_steps: Option<u32>,
+    pub max_members: Option<usize>,
     #[serde(default, deserialize_with = "one_or_many")]
     pub stewards: Vec<String>,
     pub steward_wait_secs: Option<f64>,

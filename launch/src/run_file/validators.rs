@@ -1,13 +1,16 @@
-//! A new run with validators: `validators` and `audit_steps` in its file.
+//! A new run with validators: `validators`, `audit_steps` and `max_members` in its file.
 
 use anyhow::Result;
 use coordinatorless::config::RunConfig;
-use coordinatorless::config::steering::keys;
+use coordinatorless::config::steering::{SteeringConfig, keys};
 use observer::output::usage;
 use toml::Value;
 
+use super::settings::Settings;
+
 pub(super) const VALIDATORS: &str = "validators";
 const AUDIT_STEPS: &str = "audit_steps";
+const MAX_MEMBERS: &str = "max_members";
 
 /// The name that stands for the founder's id.
 const FOUNDER: &str = "self";
@@ -16,6 +19,7 @@ const FOUNDER: &str = "self";
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Validated {
     audit_steps: Option<u32>,
+    max_members: Option<usize>,
 }
 
 /// Returns whether the list of validators in a run file names the founder, or else is empty.
@@ -36,14 +40,18 @@ impl Validated {
     /// Returns `None` for a run without validators.
     ///
     /// # Errors
-    /// The run has no use for `audit_steps` (exit code 2).
-    pub fn of(audit_steps: Option<u32>, has_validators: bool) -> Result<Option<Self>> {
-        if audit_steps.is_some() && !has_validators {
+    /// The run has no use for `audit_steps` or `max_members` (exit code 2).
+    pub fn of(settings: &Settings, predecessor: Option<&SteeringConfig>, has_validators: bool) -> Result<Option<Self>> {
+        let given = (settings.audit_steps.map(|_| AUDIT_STEPS)).or(settings.max_members.map(|_| MAX_MEMBERS));
+        if let Some(key) = given.filter(|_| !has_validators) {
             return Err(usage(format!(
-                "{AUDIT_STEPS}: only a run with validators has this setting; add {VALIDATORS} = [\"{FOUNDER}\"], or leave it out"
+                "{key}: only a run with validators has this setting; add {VALIDATORS} = [\"{FOUNDER}\"], or leave it out"
             )));
         }
-        Ok(has_validators.then_some(Self { audit_steps }))
+        Ok(has_validators.then_some(Self {
+            audit_steps: settings.audit_steps,
+            max_members: settings.max_members.or(predecessor.map(|old| old.max_members)),
+        }))
     }
 
     /// Adds the settings to a new run.
@@ -53,7 +61,11 @@ impl Validated {
         let steps = self
             .audit_steps
             .map(|steps| (keys::AUDIT_STEPS.to_owned(), steps.to_string()));
-        config.with([&list].into_iter().chain(&steps)).map_err(usage)
+        let seats = self.max_members.filter(|seats| *seats > 0);
+        let seats = seats.map(|seats| (keys::MAX_MEMBERS.to_owned(), seats.to_string()));
+        config
+            .with([&list].into_iter().chain(&steps).chain(&seats))
+            .map_err(usage)
     }
 
     /// Returns whether a stored run has these settings.
@@ -63,6 +75,7 @@ impl Validated {
             && self
                 .audit_steps
                 .is_none_or(|steps| u64::from(steps) == steering.audit_steps)
+            && self.max_members.is_none_or(|seats| seats == steering.max_members)
     }
 }
 
@@ -74,11 +87,14 @@ mod tests {
 
     #[test]
     fn validators_bring_the_settings_that_they_need() {
-        let plan = parse("validators = ['self']\naudit_steps = 12", &[]).unwrap();
+        let plan = parse("validators = ['self']\naudit_steps = 12\nmax_members = 40", &[]).unwrap();
         let config = plan.draft().unwrap();
         let steering = &config.to_typed().steering;
         assert_eq!(steering.validators, [config.genesis[0].id]);
-        assert_eq!((steering.open, steering.audit_steps), (true, 12));
+        assert_eq!(
+            (steering.open, steering.audit_steps, steering.max_members),
+            (true, 12, 40)
+        );
         assert_eq!(config.membership.on_quorum_loss, QuorumLoss::Halt);
         assert_eq!(config.rewards.vesting_rounds, 2304);
         assert!(plan.kind_in_words().starts_with("This is a run with validators"));
@@ -114,6 +130,7 @@ mod tests {
             ("validators=4", "murmur propose --set validators="),
             ("validators=['self', 'ab12']", "once they have joined"),
             ("audit_steps=many", "expected a whole number"),
+            ("max_members=2000", "max_members"),
             ("stewards=self", "not independent"),
             ("membership.on_quorum_loss=regroup", "never forks"),
             ("rewards.vesting_rounds=20", "let points wait longer"),
@@ -122,5 +139,6 @@ mod tests {
             assert!(message.contains(words), "{set}: {message}");
         }
         assert!(refused("audit_steps = 3", &[]).contains("only a run with validators"));
+        assert!(refused("max_members = 3", &[]).contains("max_members: only a run with validators"));
     }
 }

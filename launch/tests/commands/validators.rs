@@ -48,6 +48,20 @@ fn a_run_with_validators_keeps_its_days_and_waits_for_home_lines() {
         let warnings = plan["warnings"].to_string();
         assert_eq!(warnings.contains("trusted entirely"), validators == 1, "{warnings}");
         assert!(!warnings.contains("miss rounds"), "{warnings}");
+
+        let (planned, seats) = (number(&run["members"]), number(&file["max_members"]));
+        assert!((planned..=2.0 * planned).contains(&seats), "{seats}");
+        assert_eq!(
+            seats > planned,
+            validators == 4,
+            "a sole validator audits no more: {seats}"
+        );
+        let crowd = &report(home, "plan init.toml --members 300")["forecasts"][0];
+        assert_eq!(
+            [&crowd["members"], &crowd["waiting"]].map(number),
+            [seats, 300.0 - seats]
+        );
+        assert!(number(&crowd["days"]) <= number(&run["days"]), "{crowd}");
     }
     let [one, seven] = ["", " --validators 7"].map(|more| report(home, &format!("plan init.toml{more}")));
     assert!(number(&seven["forecasts"][0]["days"]) < 0.8 * number(&one["forecasts"][0]["days"]));

@@ -13,7 +13,7 @@ use super::money::ledger::Ledger;
 use super::money::statements::OpenStatement;
 use super::state::{ChainState, Contested};
 use super::validators::escrow::AuditPlan;
-use crate::types::PeerId;
+use crate::types::{Join, PeerId};
 use crate::wire::Canonical;
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -61,6 +61,7 @@ impl ChainState {
             efforts.tested_in,
             efforts.tested,
             parts.waivers().unwrap_or_default(),
+            Vec::<(PeerId, Join)>::new(),
         );
 
         let votes = (

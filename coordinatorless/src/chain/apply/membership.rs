@@ -121,7 +121,7 @@ impl Transition<'_> {
         }
     }
 
-    /// Follows the entry test (R38). `applications` is the record's list, if it has one.
+    /// Follows the entry test and the queue (R38). `applications` is the record's list, if it has one.
     pub(in crate::chain) fn update_places(
         &mut self,
         is_test: bool,
@@ -134,10 +134,13 @@ impl Transition<'_> {
             owners.strangers.grant_waivers(run);
             owners.strangers.evict_untested(run, results.is_some())
         });
-        if let Some(results) = results {
-            let is_changed = |id: &PeerId| changes.iter().any(|change| change.member() == Some(*id));
-            self.ask(|run, owners| owners.strangers.admit_applicants(run, results, is_changed));
-        }
+        self.ask(|run, owners| {
+            if let Some(results) = results {
+                let is_changed = |id: &PeerId| changes.iter().any(|change| change.member() == Some(*id));
+                owners.strangers.enqueue(run, results, is_changed);
+            }
+            owners.strangers.admit_queued(run, results.unwrap_or_default())
+        });
     }
 
     /// Removes the members that amendments have barred.

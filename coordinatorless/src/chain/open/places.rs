@@ -8,8 +8,7 @@
 //! and a quarter of the weight window has its work. Its recent work then takes the place of the test. Older work does not,
 //! or liars could save up batches under ever more keys. Until then, a few keys get `waivers`.
 //!
-//! In a full run, a larger machine displaces a small one that has no vote. Otherwise a few cards could hold all places with keys
-//! that do one batch each.
+//! Applicants get their places through the `queue`.
 //!
 //! The chain checks only the form of an application. Voters recompute its proof before they vote for the record.
 //!
@@ -19,10 +18,9 @@
 
 use std::cmp::Reverse;
 
-use super::{Strangers, is_seasoned, seasoned_tokens};
+use super::{Strangers, is_seasoned};
 use crate::chain::checks::lottery::{Proof, WINNERS};
 use crate::chain::membership::admission::check_joiner;
-use crate::chain::membership::members::MemberStatus;
 use crate::chain::outcome::Outcome;
 use crate::chain::view::RunView;
 use crate::chain::violation::{RuleViolation, require};
@@ -34,8 +32,6 @@ use crate::wire::{Body, Scheme, Signed};
 pub(crate) const MAX_APPLICATIONS: usize = 256;
 /// A request for a test is valid for so many rounds. An older one is from a peer that is still catching up.
 const REQUEST_ROUNDS: u64 = 8;
-/// An applicant displaces a member with so many times its work. A smaller factor would let the test's error swap equal machines.
-const DISPLACING: u64 = 2;
 
 impl Application {
     pub(crate) fn body(&self) -> Body {
@@ -76,21 +72,33 @@ pub(crate) fn worth(run: RunView<'_>, proof: &Proof) -> u64 {
     u64::try_from(proof.operations() / u128::from(run.config.rewards.flops_per_token)).unwrap_or(u64::MAX)
 }
 
+/// Checks that the run would give this applicant a place.
+pub(super) fn check_welcome(run: RunView<'_>, join: &Join, id: &PeerId) -> Result<(), &'static str> {
+    if !run.is_open() && run.ledger.get(id).is_none() {
+        Err("the run has closed again, and tests only the keys that it knows")
+    } else if run.members.is_banned(id) {
+        Err("the key is banned")
+    } else {
+        check_joiner(run, join, id)
+    }
+}
+
 /// These methods say who must take the test, and check applications.
 impl Strangers {
     /// Whether this key needs the entry test to get batches.
     pub fn needs_test(&self, run: RunView<'_>, id: &PeerId) -> bool {
-        run.members.is_stranger(id) && !is_seasoned(run, id) && !self.is_waived(run, id)
+        run.members.is_stranger(id) && (self.must_queue(run, id) || !(is_seasoned(run, id) || self.is_waived(run, id)))
     }
 
-    /// Whether a key can join only by the entry test, or with a pass. A stranger with a result of the last test may return without one.
+    /// Whether a key can join only by the entry test, or with a pass. A stranger with a result of the last test may return without one,
+    /// if a place is free.
     pub(crate) fn must_apply(&self, run: RunView<'_>, id: &PeerId) -> bool {
-        self.needs_test(run, id) && self.tested.of(id) == 0
+        self.needs_test(run, id) && (self.tested.of(id) == 0 || self.must_queue(run, id))
     }
 
-    /// Whether a key can get a place only by a further entry test. In a full run, its last result has won it none.
+    /// Whether a key can get a place only by a further entry test. A key in the queue needs none while its result holds.
     pub fn awaits_test(&self, run: RunView<'_>, id: &PeerId) -> bool {
-        self.must_apply(run, id) || (!run.members.is_active(id) && run.is_full() && self.needs_test(run, id))
+        self.must_apply(run, id) && (self.tested.of(id) == 0 || self.place_in_queue(id).is_none())
     }
 
     fn check_applicant(&self, run: RunView<'_>, join: &Join, id: &PeerId) -> Result<(), &'static str> {
@@ -98,12 +106,8 @@ impl Strangers {
             Err("the key needs no test")
         } else if join.guest.is_some() {
             Err("an application carries no pass")
-        } else if !run.is_open() && run.ledger.get(id).is_none() {
-            Err("the run has closed again, and tests only the keys that it knows")
-        } else if run.members.is_banned(id) {
-            Err("the key is banned")
         } else {
-            check_joiner(run, join, id)
+            check_welcome(run, join, id)
         }
     }
 
@@ -200,62 +204,5 @@ impl Strangers {
         let (unfounded, others): (Vec<PeerId>, Vec<PeerId>) = run.members.active().partition(is_unfounded);
         let evicted = unfounded.into_iter().filter(|_| !others.is_empty());
         evicted.map(Outcome::Evicted).collect()
-    }
-
-    /// Gives the free places to the applicants with the most work, unless the record `changes` their membership in another way. In a
-    /// full run, an applicant takes the place of the smallest stranger without a vote, if it has shown [`DISPLACING`] times that
-    /// member's work.
-    pub(in crate::chain) fn admit_applicants(
-        &self,
-        run: RunView<'_>,
-        results: &[SignedApplication],
-        changes: impl Fn(&PeerId) -> bool,
-    ) -> Vec<Outcome> {
-        let mut ranked = Vec::from_iter(results);
-        ranked.sort_by_key(|one| one.rank());
-        let mut free = run.max_members().saturating_sub(run.members.active().count());
-        let mut small = self.displaceable(run);
-        small.retain(|(_, id)| !changes(id));
-        let window = u128::from(micros(run.settings().timing.train_secs).max(1));
-        let (mut outcomes, mut displaced) = (Vec::new(), Vec::new());
-        for signed in ranked {
-            let (id, Application { join, proof }) = (signed.applicant, &signed.application);
-            let is_outside = run
-                .members
-                .get(&id)
-                .is_none_or(|one| one.status == MemberStatus::Inactive);
-            let wants_place = !changes(&id) && (is_outside || displaced.contains(&id));
-            let is_outdone = |(tokens, _): &mut (u64, PeerId)| *tokens <= worth(run, proof) / DISPLACING;
-            if wants_place
-                && free == 0
-                && let Some((_, outdone)) = small.pop_if(is_outdone)
-            {
-                displaced.push(outdone);
-                outcomes.push(Outcome::Evicted(outdone));
-                free = 1;
-            }
-            if wants_place && free > 0 {
-                free -= 1;
-                outcomes.push(Outcome::Admitted(id, join.clone()));
-            }
-            let speed = u64::try_from(proof.operations() / window).unwrap_or(u64::MAX);
-            outcomes.push(Outcome::Measured { member: id, speed });
-        }
-        outcomes
-    }
-
-    /// Returns the active strangers without a vote, each with the tokens that it is entitled to in a round. The smallest comes last.
-    fn displaceable(&self, run: RunView<'_>) -> Vec<(u64, PeerId)> {
-        let entitled = |id: PeerId| {
-            let seasoned = run.members.get(&id).and_then(|member| seasoned_tokens(run, member));
-            (
-                seasoned.unwrap_or_else(|| self.tested.of(&id).max(self.waived.of(&id))),
-                id,
-            )
-        };
-        let has_no_claim = |id: &PeerId| run.members.is_stranger(id) && !run.votes.is_voter(id);
-        let mut members: Vec<(u64, PeerId)> = run.members.active().filter(has_no_claim).map(entitled).collect();
-        members.sort_by_key(|member| Reverse(*member));
-        members
     }
 }

@@ -25,10 +25,10 @@ impl Strangers {
             // A round waits only briefly for a member that keeps missing, so a slow one would otherwise never count.
             let halvings = member.missed_rounds.saturating_sub(1);
             let batches = (allowed / batch).min(grown).max(waived / batch).min(most);
-            // It gets no more than it has managed until rounds wait for it.
-            let has_had_time = member.joined.0 + STEADY_ROUNDS <= now.0;
+            // If it keeps missing, it gets no more than it has managed until it is steady. A single break shows no slow line.
+            let keeps_missing = member.joined.0 + STEADY_ROUNDS <= now.0 && recent_breaks(member) > 1;
             let managed = (member.work.last())
-                .filter(|(at, _)| has_had_time && *at >= member.joined && !run.members.is_steady(&member.id, now))
+                .filter(|(at, _)| keeps_missing && *at >= member.joined && !run.members.is_steady(&member.id, now))
                 .map_or(most, |(_, tokens)| tokens / batch);
             Some(batches.min(managed).checked_shr(halvings).unwrap_or(0).max(1))
         };
@@ -48,6 +48,12 @@ impl Strangers {
         }
         quotas
     }
+}
+
+/// The number of times that a member's work has resumed after missed rounds, among its last few counted rounds.
+fn recent_breaks(member: &Member) -> usize {
+    let pairs = member.work.windows(2).rev().take(STEADY_ROUNDS as usize);
+    pairs.filter(|pair| pair[0].0.next() < pair[1].0).count()
 }
 
 /// The batches that all unconfirmed members share: a third of those of the others. `None` while they do most of the work

@@ -25,11 +25,10 @@ const DAY_SECS: u64 = 24 * 3600;
 const FEW: usize = 4;
 
 impl Strangers {
-    /// Whether a member has a waiver, or another key would get one by joining. Only the test wins a place in a full run.
+    /// Whether a member has a waiver, or another key would get one by joining.
     pub(super) fn is_waived(&self, run: RunView<'_>, id: &PeerId) -> bool {
         match run.members.is_active(id) {
             true => self.waived.of(id) > 0,
-            false if run.is_full() => false,
             false => self.has_recent_match(run, id) && self.ration(run, run.members.active().chain([*id])).of(id) > 0,
         }
     }

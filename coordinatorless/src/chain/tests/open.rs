@@ -4,6 +4,8 @@ use super::*;
 use crate::chain::lottery::{Proof, ROW_OPERATIONS, WINNERS};
 use crate::chain::open::places::{Application, SignedApplication};
 
+mod queue;
+
 const FOUNDER: usize = 0;
 
 /// An open run whose only founder is its validator, just before its first test. The three other keys are strangers.
@@ -156,6 +158,25 @@ fn a_lone_founder_bans_a_newcomer_whose_account_is_then_forgotten() {
 }
 
 #[test]
+fn a_stranger_gets_its_batches_back_after_one_break_but_not_after_two() {
+    let mut run = open_run();
+    run.advance(&run.results(vec![run.application(1, 8.0)]));
+    (0..30).for_each(|_| run.step(Vec::new(), Vec::new()));
+    let asked = |run: &Run| run.chain.strangers.quotas(run.chain.view(&run.config))[0].1;
+    let usual = asked(&run);
+    let mut after_break = || {
+        for _ in 0..2 {
+            let work = run.sign(FOUNDER, run.commit(FOUNDER, run.quota(FOUNDER)));
+            run.advance(&run.record_of(vec![work], Vec::new(), Vec::new()));
+        }
+        run.step(Vec::new(), Vec::new());
+        asked(&run)
+    };
+    assert_eq!(after_break(), usual);
+    assert!(after_break() <= usual / 2, "{usual}");
+}
+
+#[test]
 fn a_full_record_keeps_the_applications_with_the_most_work() {
     let run = open_run();
     let mut record = run.results(vec![run.application(1, 2.0), run.application(2, 9.0)]);
@@ -177,7 +198,7 @@ fn mute(number: usize) -> PeerId {
 }
 
 #[test]
-fn in_a_full_run_twice_the_work_takes_the_place_of_a_stranger_without_a_vote() {
+fn in_a_full_run_twice_the_work_takes_the_place_of_a_newcomer_without_a_vote() {
     let mut run = open_run();
     let (round, places) = (run.chain.agreed.round.next(), run.chain.view(&run.config).max_members());
     let showing = |number: usize, batches: f64| SignedApplication {

@@ -61,6 +61,22 @@ fn the_checker_reports_the_broken_promise_if_half_of_the_validators_lie() {
 }
 
 #[test]
+fn the_seats_of_members_that_switch_off_go_down_the_queue() {
+    let (conditions, scenario) = read_file("validators/queue");
+    let records = played(&conditions, &scenario).records;
+    let workers = |at: usize| {
+        let work = &records[at].record.contributions;
+        Vec::from_iter(
+            (4..scenario.peers).filter(|peer| work.iter().any(|one| one.member == scenario.keys(*peer).id())),
+        )
+    };
+    assert!((0..records.len()).all(|at| workers(at).len() <= 3));
+    assert!((0..records.len()).any(|at| workers(at) == [4, 5, 6]));
+    let last = workers(records.len() - 1);
+    assert!(last.len() == 3 && last[0] == 6 && last[1] > 7, "{last:?}");
+}
+
+#[test]
 fn members_on_slow_lines_count_beside_a_lying_proposer() {
     let (conditions, scenario) = read_file("validators/slow_lines");
     let share = counted(&played(&conditions, &scenario), &scenario, 2);

@@ -191,6 +191,7 @@ impl World {
 
     /// Checks that records soon count the work of all peers that can reach peer `at`. They have more than half of the
     /// weight on its branch, since they decide records. Runs with liars are left out, because liars could delay this.
+    /// So are the applicants that have a place in a full run's queue.
     pub(super) fn check_counted_soon(&mut self, at: usize, decided: &CertifiedRecord) {
         // Idle rounds are too short to measure a wait by them.
         let is_idle = self.chain(at).is_some_and(|chain| chain.is_idle(&self.config));
@@ -202,10 +203,15 @@ impl World {
             return;
         }
         let (now, all) = (self.now, self.scenario.peers);
+        let is_queued = |other: usize| {
+            let id = self.peers[other].keys.id();
+            self.chain(at)
+                .is_some_and(|chain| chain.strangers.place_in_queue(&id).is_some())
+        };
         let is_reached = |other: &usize| {
             let peer = &self.peers[*other];
             let works = peer.state.is_some() && !peer.faults.mute && !peer.faults.is_paused(now);
-            works && self.partition[*other] == self.partition[at] && !self.is_faulty(*other)
+            works && self.partition[*other] == self.partition[at] && !self.is_faulty(*other) && !is_queued(*other)
         };
         let reached: BTreeSet<usize> = (0..all).filter(is_reached).collect();
         let members = decided.record.contributions.iter().map(|one| one.member);

@@ -43,7 +43,7 @@ FIXED_SETTINGS = {
     "The length of the story decides it.": """training.schedule.total_tokens training.schedule.warmup_tokens
         training.schedule.decay_tokens training.schedule.shape training.end_tokens""",
     "Members come and go, so no story could repeat its model.": "seed",
-    "`murmur init` chooses it for the validators' computers.": "audit_steps",
+    "`murmur init` chooses it for the validators' computers.": "audit_steps max_members",
     "It needs a second setting.": "training.compression.k_last training.compression.k_rounds",
     "Its other value turns audits off.": "training.optimizer.state",
     "Rounds of three seconds have no speed tests.": "verification.speed_test_secs",

@@ -1,0 +1,106 @@
+//! The queue for the places of an open run (R38).
+//!
+//! An applicant with a result enters the queue behind those of earlier tests. Within one test, more work comes first. Each record
+//! gives its free places to the first keys in the queue, without a further request. If such a key has gone, it is evicted like any
+//! absent member, and the next one follows.
+//!
+//! A key keeps its place in the queue by taking every test. So the queue is no longer than a record's list of results, and the keys of one
+//! machine share that machine's work in the queue too.
+//!
+//! One exception breaks the order: an applicant displaces a newcomer that has shown at most half its work in the same test. Otherwise one
+//! card could take all places with many keys. Other members keep their places while they deliver. Their recent work says little about their
+//! machines, because the validators' audits limit it.
+
+use std::cmp::Reverse;
+
+use super::Strangers;
+use super::places::{SignedApplication, check_welcome};
+use crate::chain::outcome::Outcome;
+use crate::chain::view::RunView;
+use crate::types::*;
+
+/// An applicant displaces a newcomer with so many times its work. A smaller factor would let the test's error swap equal machines.
+const DISPLACING: u64 = 2;
+
+impl Strangers {
+    /// The number of applicants that wait for a place.
+    pub fn queue_length(&self) -> usize {
+        self.queue.len()
+    }
+
+    /// A key's place in the queue. The next key to be admitted has place 1.
+    pub fn place_in_queue(&self, id: &PeerId) -> Option<usize> {
+        Some(1 + self.queue.iter().position(|(waiting, _)| waiting == id)?)
+    }
+
+    /// Whether a stranger can get a place only through the queue.
+    pub(super) fn must_queue(&self, run: RunView<'_>, id: &PeerId) -> bool {
+        !run.members.is_active(id) && (!self.queue.is_empty() || run.free_seats() == 0)
+    }
+
+    /// Drops the keys that have no result after a test, and appends the new applicants. Leaves out the keys whose membership
+    /// the record `changes` in another way.
+    pub(in crate::chain) fn enqueue(
+        &mut self,
+        run: RunView<'_>,
+        results: &[SignedApplication],
+        changes: impl Fn(&PeerId) -> bool,
+    ) {
+        self.queue
+            .retain(|(id, _)| results.iter().any(|one| one.applicant == *id));
+        let mut ranked = Vec::from_iter(results);
+        ranked.sort_by_key(|one| one.rank());
+        for one in ranked {
+            let (id, join) = (one.applicant, one.application.join.clone());
+            match self.queue.iter_mut().find(|(waiting, _)| *waiting == id) {
+                Some((_, known)) => *known = join,
+                None if run.members.is_active(&id) || changes(&id) => {}
+                None => self.queue.push((id, join)),
+            }
+        }
+    }
+
+    /// Gives the free places to the first keys in the queue. `results` are those of the test that this record ends, if any.
+    pub(in crate::chain) fn admit_queued(&mut self, run: RunView<'_>, results: &[SignedApplication]) -> Vec<Outcome> {
+        self.queue
+            .retain(|(id, join)| !run.members.is_active(id) && check_welcome(run, join, id).is_ok());
+        if run.is_idle() {
+            return Vec::new();
+        }
+        let is_newcomer =
+            |one: &&SignedApplication| run.members.is_active(&one.applicant) && !run.votes.is_voter(&one.applicant);
+        let mut newcomers = Vec::from_iter(results.iter().filter(is_newcomer));
+        let mut outcomes = Vec::from_iter(newcomers.iter().map(|one| self.measured(run, one.applicant)));
+        newcomers.sort_by_key(|one| Reverse((self.tested.of(&one.applicant), one.applicant)));
+
+        let (mut free, mut displaced) = (run.free_seats(), Vec::new());
+        for (id, join) in std::mem::take(&mut self.queue) {
+            let tokens = self.tested.of(&id);
+            let is_outdone = |one: &mut &SignedApplication| self.tested.of(&one.applicant) <= tokens / DISPLACING;
+            if free == 0
+                && let Some(outdone) = newcomers.pop_if(is_outdone)
+            {
+                outcomes.push(Outcome::Evicted(outdone.applicant));
+                displaced.push((outdone.applicant, outdone.application.join.clone()));
+                free = 1;
+            }
+            // A key whose result has expired asks for a test.
+            if free == 0 || tokens == 0 {
+                self.queue.push((id, join));
+                continue;
+            }
+            free -= 1;
+            outcomes.extend([Outcome::Admitted(id, join), self.measured(run, id)]);
+        }
+        self.queue.extend(displaced);
+        outcomes
+    }
+
+    /// The speed that a key's last test has shown.
+    fn measured(&self, run: RunView<'_>, member: PeerId) -> Outcome {
+        let operations = u128::from(self.tested.of(&member)) * u128::from(run.config.rewards.flops_per_token);
+        let window = u128::from(micros(run.settings().timing.train_secs).max(1));
+        let speed = u64::try_from(operations / window).unwrap_or(u64::MAX);
+        Outcome::Measured { member, speed }
+    }
+}

@@ -1,0 +1,39 @@
+//! How many members an open run has room for, and how many applicants wait.
+
+use coordinatorless::chain::ChainState;
+use coordinatorless::config::RunConfig;
+use serde::{Deserialize, Serialize};
+
+use crate::output::count;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Seats {
+    pub max_members: usize,
+    pub free: usize,
+    /// The applicants in the queue.
+    pub waiting: usize,
+}
+
+impl Seats {
+    /// Returns `None` unless strangers may join the run.
+    pub fn of(chain: &ChainState, config: &RunConfig) -> Option<Self> {
+        let run = chain.view(config);
+        (run.is_open() && !run.is_trained()).then(|| Self {
+            max_members: run.seats(),
+            free: run.free_seats(),
+            waiting: chain.strangers.queue_length(),
+        })
+    }
+
+    pub fn in_words(&self) -> String {
+        let queue = match self.waiting {
+            0 => String::new(),
+            waiting => format!(" Its queue has {}.", count(waiting as u64, "applicant")),
+        };
+        format!(
+            "The run has room for {}, and has {}.{queue}",
+            count(self.max_members as u64, "member"),
+            count(self.free as u64, "free seat")
+        )
+    }
+}
