@@ -27,7 +27,7 @@
 //! - `refusals`: counts of the messages that this peer refused.
 //! - `repeats`: messages that have been verified before. `catch_up`: how many peers are asked for the next record.
 //! - `naming`: the members' names. `straggler`: the member that rounds wait for.
-//! - `shutdown`: when this peer stops. `linger`: how long it stays after the run's end.
+//! - `shutdown`: when this peer stops. `linger`: how long it stays after the run's end. `latecomers`: the members for which a validator stays longer.
 //! - [`key_use`]: checks before the start that no other process uses this peer's key.
 //! - [`past`]: joining from a certified state, and pruning.
 //! - [`join`]: fetches and checks the chain before a new peer starts (joining, rule R18 in the README).
@@ -38,6 +38,7 @@ mod disk;
 mod driver;
 mod exchange;
 mod joining;
+mod latecomers;
 mod linger;
 mod model_sync;
 mod naming;
@@ -57,6 +58,7 @@ pub use driver::{Command, Node, NodeBuilder, NodeStatus};
 pub use exchange::fetch::transfer_timeout;
 pub use joining::lobby::{Arrival, Caller, Lobby, Reception};
 pub use joining::{join, key_use, past};
+pub use latecomers::Awaited;
 pub use model_sync::{fetch_restored, max_records_after_snapshot, model_outline, read_record};
 pub use naming::Naming;
 pub use slices::summer::{SumError, Summer};

@@ -13,6 +13,7 @@ pub mod member;
 mod plan;
 mod propose;
 mod questions;
+mod seat;
 mod shell;
 mod vote;
 
@@ -79,8 +80,10 @@ pub enum Command {
     Propose(propose::ProposeArgs),
     #[command(after_help = "Example:\n  murmur vote 3fa9 no --dir ~/murmur")]
     Vote(vote::VoteArgs),
-    #[command(after_help = "Example:\n  murmur invite --seats 3 --days 7 --dir ~/murmur")]
+    #[command(after_help = "Example:\n  murmur invite --seats 3 --days 7 --dir ~/murmur\n  murmur invite --owners 1")]
     Invite(observer::commands::invite::InviteArgs),
+    #[command(after_help = "Example:\n  murmur seat --dir ~/murmur")]
+    Seat(seat::SeatArgs),
     #[command(
         after_help = "Example:\n  murmur plan run.toml --members 64 --line 100/20 --tokens-per-sec 3000\n  murmur plan small --members 4,16,64 --set model=135m --json"
     )]
@@ -127,6 +130,7 @@ fn dispatch(command: Command) -> Result<()> {
         Command::Propose(args) => propose::run(&args),
         Command::Vote(args) => vote::run(&args),
         Command::Invite(args) => observer::commands::invite::run(&args),
+        Command::Seat(args) => seat::run(&args),
         Command::Plan(args) => plan::run(&args),
         Command::Init(args) => init::run(&args),
         Command::Rest(args) => observer::commands::rest::run(&args),

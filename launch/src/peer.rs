@@ -12,6 +12,7 @@
 //!   auditor (and evaluations)  --evals-->   reporter: events.jsonl, status.json, a line a round
 //! ```
 
+pub(crate) mod archive;
 pub(crate) mod attendance;
 pub(crate) mod compute;
 pub mod context;
@@ -27,6 +28,8 @@ mod remedy;
 mod reporter;
 pub(crate) mod resources;
 pub mod round_start;
+pub(crate) mod seating;
+mod serving;
 pub mod settings;
 pub(crate) mod steering;
 pub(crate) mod waiting;

@@ -12,6 +12,7 @@ mod large_model;
 mod leaks;
 mod meet;
 mod out_of_reach;
+mod owners;
 mod private;
 mod rehearsal;
 mod repair;

@@ -52,7 +52,7 @@ impl Position {
     }
 
     /// Whether a roster has made this state, which is the one before round 1.
-    pub(crate) fn is_gathered(&self) -> bool {
+    pub fn is_gathered(&self) -> bool {
         self.round == Round(0) && self.record != genesis_record(self.run)
     }
 

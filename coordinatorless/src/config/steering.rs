@@ -14,7 +14,7 @@ use crate::types::PeerId;
 /// The key of [`SteeringConfig`] in a run's `[training]` table.
 pub const STEERING: &str = "steering";
 /// The most stewards, inviters or validators.
-const MAX_KEYS: usize = 16;
+pub const MAX_KEYS: usize = 16;
 
 settings! {
     /// The table `[training.steering]`.
@@ -31,7 +31,7 @@ settings! {
         /// Members that the others have removed.
         /// They keep their points.
         pub barred: Vec<PeerId> = Vec::new(), amended ByHand, acts always;
-        /// Keys that may invite guests.
+        /// Keys that may invite guests, besides the validators.
         /// Anybody may join if there are none.
         pub inviters: Vec<PeerId> = Vec::new(), must are_few(&inviters) => few(), amended Followed, acts always;
         /// Whether the ticket may be posted in public: strangers join by a test of their hardware.

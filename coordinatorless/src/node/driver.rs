@@ -35,6 +35,7 @@ use super::joining::forks::{ForkOutcome, ForkSearch};
 use super::joining::joiners::Joiners;
 use super::joining::lobby::Lobby;
 use super::joining::past::{answers, keeper};
+use super::latecomers::Latecomers;
 use super::linger::Linger;
 use super::model_sync::{ModelSync, SyncOutcome};
 use super::naming::Naming;
@@ -184,6 +185,7 @@ struct Driver {
     /// The last [`Notice::Advanced`]: the last record that was applied to the model.
     last: Option<Notice>,
     linger: Linger,
+    latecomers: Latecomers,
     shutdown: Shutdown,
 }
 
@@ -206,6 +208,7 @@ pub struct NodeBuilder {
     stands_by: bool,
     goes_on_alone: bool,
     votes_without_log: bool,
+    serves_for: Duration,
     lobby: Lobby,
     dropped_audits: mpsc::Receiver<AuditTask>,
 }
@@ -225,6 +228,7 @@ impl NodeBuilder {
             stands_by: false,
             goes_on_alone: false,
             votes_without_log: false,
+            serves_for: Duration::ZERO,
             lobby: Lobby::default(),
             dropped_audits: mpsc::channel(1).1,
         }
@@ -278,6 +282,11 @@ impl NodeBuilder {
             votes_without_log,
             ..self
         }
+    }
+
+    /// Sets the longest time for which a validator serves the members that have missed the run's end.
+    pub fn serving_latecomers(self, serves_for: Duration) -> Self {
+        Self { serves_for, ..self }
     }
 
     /// Sets the receiver of the absent voters without which this peer does not train.
@@ -387,6 +396,7 @@ impl Driver {
         let decided = watch::Sender::new(round);
         let reader = Reader::new(&agreed);
         let mut driver = Self {
+            latecomers: Latecomers::open(&store, builder.serves_for, has_ended)?,
             audits: Audits::new(store.traces()?, decided.subscribe()),
             uploads: OpeningUploads::default(),
             speed_tests: SpeedTests::new(trainer.check_speed.clone()),

@@ -38,7 +38,7 @@ pub fn after_round(dir: &Path, round: Round) -> String {
     }
 }
 
-/// The run has ended. The peer stops next.
+/// The run has ended. The peer stops next, unless it is a validator that serves on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "ev", rename = "run_ended")]
 #[non_exhaustive]
@@ -66,6 +66,9 @@ pub struct RunEnded {
     /// Says how self-repair has changed the run; absent if it has not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repairs: Option<String>,
+    /// The latest time at which this validator stops, in seconds since 1970. Absent unless it serves members that have missed the end.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub serves_until: Option<u64>,
 }
 
 impl RunEnded {
@@ -86,6 +89,7 @@ impl RunEnded {
             model_root: model.filter(|(round, _)| *round > trained).map(|(_, root)| root),
             awaits_members: false,
             ruin: None,
+            serves_until: None,
             repairs: repairs::of_charter(&chain.charter, config),
         })
     }

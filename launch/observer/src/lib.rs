@@ -23,6 +23,7 @@
 //! - [`end`]: the end of its run. `outlook`: the way there.
 //! - `rest`: the times in which it does not work. `allowance`: the hours and the traffic that its owner allows.
 //! - [`sets`]: the data sets of its run. `held_out`: its losses on them, and the `accuracy` of its answers.
+//! - [`owners`]: the people whom its user has invited to run validators.
 //! - [`outbox`]: the amendments that its user has signed, and the ballots.
 //! - [`events`]: the files in which a peer tells what it does.
 //! - `phase`: the phase of its life cycle.
@@ -55,6 +56,7 @@ pub mod news;
 pub mod outbox;
 pub mod outlook;
 pub mod output;
+pub mod owners;
 pub mod passes;
 pub mod peer_dir;
 mod peer_view;

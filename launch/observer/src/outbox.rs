@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use coordinatorless::chain::amendments::Ballot;
+use coordinatorless::chain::amendments::{Amendment, Ballot};
 use coordinatorless::released::entries::steering_message;
 use coordinatorless::types::{Hash, PeerId, Round, RunId};
 use coordinatorless::wire::{Body, Keys, Scheme, Signed};
@@ -35,6 +35,15 @@ impl Outbox {
     /// The disk fails.
     pub fn propose(&self, id: Hash, message: &Signed) -> Result<()> {
         self.write(&format!("{id}.amendment"), &message.to_frame())
+    }
+
+    /// Lets a new amendment expire after those that its author has sent from here, withdrawals included. Peers keep one
+    /// amendment for each author: the one that expires last.
+    pub fn supersede_own(&self, new: &mut Amendment) {
+        let sent = self.messages(&[], &[]);
+        let sent = sent.iter().filter_map(Amendment::of);
+        let own = sent.filter(|one| (one.author, one.after) == (new.author, new.after));
+        new.expires = own.map(|one| one.expires.next()).fold(new.expires, Round::max);
     }
 
     /// Removes an amendment that the peer has not taken.

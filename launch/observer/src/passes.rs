@@ -1,18 +1,32 @@
-//! The file `pass` in a peer's directory: the ticket with which the peer was invited to a private run. It is apart from
+//! Signs passes, and keeps the file `pass` in a peer's directory: the ticket with which the peer was invited. It is apart from
 //! `peer.toml`, because it is a secret.
 
 use std::fs;
 use std::io::ErrorKind;
 
 use anyhow::{Context, Result};
-use coordinatorless::pass::Invitation;
-use coordinatorless::ticket;
-use coordinatorless::types::RunId;
+use coordinatorless::pass::{Invitation, Terms, unix_time};
+use coordinatorless::ticket::{self, Ticket};
+use coordinatorless::types::{Round, RunId};
+use coordinatorless::wire::Keys;
 
 use crate::output::usage;
 use crate::peer_dir::PeerDir;
 
 const FILE: &str = "pass";
+/// The days for which a pass is valid, unless its inviter names others.
+pub const USUAL_DAYS: f64 = 7.0;
+/// A pass lasts for this many times the rounds that are expected before it expires, since rounds may get shorter.
+const SPARE: f64 = 10.0;
+
+/// Signs a new pass for the run of `ticket`.
+pub fn sign_pass(ticket: &Ticket, inviter: &Keys, seats: u32, days: f64, rounds_per_sec: f64) -> Invitation {
+    let secs = (days * 86_400.0).ceil();
+    let rounds = (SPARE * secs * rounds_per_sec).ceil() as u64;
+    let last_round = Round(ticket.checkpoint.1.0.saturating_add(rounds));
+    let terms = Terms::new(seats, unix_time() + secs as u64, last_round);
+    Invitation::new(ticket.run, inviter, terms, rand::random())
+}
 
 /// Stores the pass of a ticket, if it has one, readable only by its owner. Returns the ticket without the pass.
 ///

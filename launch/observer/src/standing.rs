@@ -9,7 +9,7 @@ use crate::place::Place;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Standing {
-    /// Whether strangers join by the entry test, so that the ticket may be posted.
+    /// Whether strangers join by the entry test.
     pub is_open: bool,
     /// Says who may get the ticket.
     pub ticket: String,
@@ -38,7 +38,9 @@ impl Standing {
 }
 
 fn ticket(chain: &ChainState, config: &RunConfig) -> &'static str {
-    if chain.view(config).is_open() {
+    if chain.view(config).is_open() && chain.validators().is_some_and(|all| all.count() == 1) {
+        "Do not post the ticket until the run has named further validators, because strangers would have to trust the only one entirely."
+    } else if chain.view(config).is_open() {
         "The ticket may be posted in public: strangers take a test of their hardware, and get no vote."
     } else if chain.guest_list(config).is_some() {
         "The ticket admits nobody new, because the run is private. Guests need one from `murmur invite`."

@@ -80,7 +80,7 @@ pub fn in_words(chain: &ChainState) -> Option<String> {
         tolerance(all.count())
     );
     if all.count() < FEWEST_SAFE {
-        text += " The run should have four, which a validator names with murmur propose --set validators=ID,ID,ID,ID.";
+        text += " The run should have four. Their owners join with the line from murmur new or murmur invite --owners N, and murmur seat names them.";
     }
     let discredited = names(&|id| Validators::is_discredited(&chain.ledger, id));
     Some(match discredited.is_empty() {

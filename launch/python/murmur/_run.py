@@ -350,6 +350,7 @@ class Run:
     def finish(self) -> None:
         """Waits until this object's process ends: after `rounds`, or at the end of the run.
 
+        A validator that serves members that have missed the end goes on running, and the call returns at the run's end.
         Raises `Failed` if the peer fails, or with code 143 if a task with `meet` was stopped early. The code is 4 if
         the model is ruined, or if the run has paused because it could not repair the model; the peer may then still run.
         Warns with `StoppedEarly` if a signal has stopped any other peer before it was done, and with `Repaired` after a repair."""
@@ -357,6 +358,9 @@ class Run:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(1)
             self._must_not_wait_for_repair()
+            if self._serves_after_end():
+                self._warn_of_deviations()
+                return
         if self._process is not None and self._process.wait():
             self._must_run()
         if self._process is not None:
@@ -445,6 +449,16 @@ class Run:
                 is_left = status["amendments"]["paused"] and not status["amendments"]["open"]
                 if is_left and status["health"]["cause"] == "repair_failed":
                     raise Failed(4, status["health"]["text"])
+
+    def _serves_after_end(self) -> bool:
+        try:
+            end = json.loads((self.dir / "ended.json").read_bytes())
+        except FileNotFoundError:
+            return False
+        serves = "serves_until" in end and self.is_running()
+        if serves and "ruin" in end:
+            raise Failed(4, end["ruin"])
+        return serves
 
     def _must_run(self) -> None:
         if self._process is not None and not self.is_running():

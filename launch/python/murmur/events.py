@@ -270,7 +270,7 @@ class SetEval(TypedDict):
 
 
 class RunEnded(TypedDict):
-    """The run has ended. The peer stops next."""
+    """The run has ended. The peer stops next, unless it is a validator that serves on."""
 
     t: float
     ev: Literal["run_ended"]
@@ -284,6 +284,7 @@ class RunEnded(TypedDict):
     model_root: NotRequired[str]
     ruin: NotRequired[str]
     repairs: NotRequired[str]
+    serves_until: NotRequired[int]
 
 
 class AmendmentOpened(TypedDict):

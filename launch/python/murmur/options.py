@@ -63,6 +63,7 @@ class _Network(_Peer, total=False):
     name: Word
     no_training: bool | str | None
     public_address: Word
+    serve_for: Integer | Word
 
 
 class Train(_Peer, total=False):
@@ -86,9 +87,11 @@ class New(Train, _Network, total=False):
 
 
 class Join(_Network, total=False):
+    accept_duties: bool | None
     among_friends: bool | None
     go_on_alone: bool | None
     new_key: bool | None
+    validator: bool | None
     vote_without_log: bool | None
 
 

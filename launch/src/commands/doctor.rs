@@ -3,6 +3,7 @@
 mod check;
 mod device;
 mod entry;
+mod owner;
 mod report;
 mod rounds;
 mod run;
@@ -37,6 +38,7 @@ use trainer::config::{ModelConfig, TrainingConfig};
 
 use self::check::{Check, State};
 use self::device::{check_device, check_gpu, check_sandbox, is_wsl};
+pub(super) use self::owner::check_validator;
 use self::report::Report;
 use self::rounds::{Rounds, precisions};
 use self::run::{check_noise, check_run};

@@ -176,7 +176,7 @@ pub fn run(args: &InitArgs) -> Result<()> {
     }
     if let Some(count @ 2..) = args.validators {
         stderr.line(&format!(
-            "The founder is the only validator at first, and must be trusted entirely. Give the others a pass with `murmur invite --seats {}`, and once they have joined, name all {count} with `murmur propose --set validators=ID,ID,…`.",
+            "The founder is the only validator at first, and must be trusted entirely. `murmur new` prints a line for the other {}, and asks you before it names them.",
             count - 1
         ));
     }

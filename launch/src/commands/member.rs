@@ -1,6 +1,7 @@
 //! `murmur new`, `join` and `train`: three ways to start a peer, which [`crate::peer`] then runs.
 
 mod create;
+mod duties;
 mod inputs;
 mod kept;
 mod options;
@@ -18,12 +19,14 @@ use coordinatorless::ticket::{Ticket, TicketError};
 use coordinatorless::types::RunId;
 use observer::amendments::Amendments;
 use observer::output::{Progress, describe, quoted, usage};
+use observer::owners::Owners;
 use observer::peer_dir::{Following, MachineOptions, OwnSettings, PeerDir, payout_address};
 use observer::validators::unfit_option;
 
 pub use self::create::create;
 use self::create::create_from;
 use self::create::text_in_words;
+use self::duties::DutyArgs;
 use self::kept::{keep_member, kept_options};
 pub use self::options::PeerOptions;
 use self::options::check;
@@ -52,7 +55,7 @@ pub struct NewArgs {
     /// Make a run whose ticket may be posted in public: strangers take a test of their hardware, and only validators vote. You are the first validator, and must stay online until you name others.
     #[arg(long, conflicts_with = "private")]
     open: bool,
-    /// Train only when N members are ready, including you; they then share the first round and the votes. At a terminal, Enter starts sooner [default: if typed at a terminal, `members` of the run file's [plan]; else 1].
+    /// Train only when N members are ready, including you; they then share the first round and the votes. At a terminal, Enter starts sooner [default: if typed at a terminal, `validators` of the run file's [plan] if that is above 1, or else its `members`; otherwise 1].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     wait_for: Option<u32>,
     /// Show why cheating does not pay: how soon a cheat is caught, and what it loses.
@@ -105,6 +108,8 @@ pub struct JoinArgs {
     /// The start that this one continues after a rest.
     #[arg(long, hide = true, value_name = "JSON", conflicts_with_all = ["ticket", "meet", "rounds", "go_on_alone"])]
     invocation: Option<Invocation>,
+    #[command(flatten)]
+    duties: DutyArgs,
     #[command(flatten)]
     peer: PeerOptions,
 }
@@ -300,7 +305,9 @@ fn found(
     let verdict = plan.check_economics(args.unsafe_economics)?;
     let expected = Expected::of(plan)?;
     let planned = plan.expected.contains_key("members").then_some(expected.members);
-    let awaited = args.members_to_await(&plan.draft()?, planned)?;
+    // The crowd gets the ticket only after the validators are named. A cluster's tasks need no invitation.
+    let validators = expected.validators.filter(|count| *count > 1 && args.meet.is_none());
+    let awaited = args.members_to_await(&plan.draft()?, validators.or(planned))?;
     let length = length_in_words(plan, &expected)?;
     introduce(plan, progress);
     progress.line(&length);
@@ -311,6 +318,7 @@ fn found(
     let (dir, config) = create_from(plan, source, dir, &local, progress)?;
     capacity::warn_of_disk(&config, planned.unwrap_or(1), &dir, local.max_disk);
     awaited.map_or(Ok(()), |members| waiting::remember(&dir, members))?;
+    validators.map_or(Ok(()), |count| Owners::planned(count).write(&dir))?;
     progress.head(&format!(
         "Created the run {} ({}). {} This peer's files are in {}.",
         config.name,
@@ -460,7 +468,8 @@ pub fn join(args: &JoinArgs) -> Result<()> {
                 quoted(dir.path())
             )));
         }
-        let local = args.peer.for_start(&dir, args.ticket.as_deref())?;
+        let mut local = args.peer.for_start(&dir, args.ticket.as_deref())?;
+        args.duties.accept(args.ticket.as_deref(), &dir, &mut local)?;
         if args.new_key {
             take_new_key(&dir)?;
         }
@@ -482,6 +491,7 @@ pub fn join(args: &JoinArgs) -> Result<()> {
         keep_member(&PeerDir::new(from), &dir)?;
     }
     let mut local = args.peer.for_start(&dir, args.ticket.as_deref())?;
+    args.duties.accept(args.ticket.as_deref(), &dir, &mut local)?;
     let invocation = args.invocation();
     if let Some(digits) = &invocation.follow {
         local.follow = Some(Following::Digits(digits.clone()));

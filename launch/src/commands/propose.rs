@@ -1,10 +1,9 @@
 //! `murmur propose`: writes an amendment, shows what it would change, and gives it to the running peer.
 
 mod consequences;
+mod named;
 mod text;
 mod values;
-
-use std::io::{BufRead, IsTerminal};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
@@ -17,6 +16,7 @@ use self::consequences::Change;
 use self::text::TextArgs;
 use super::vote::{Signer, SignerArgs, vote_with_all};
 use crate::ids::known_ids;
+use crate::peer::attendance::confirm;
 use crate::peer::steering::ready;
 
 #[derive(Debug, Args)]
@@ -64,7 +64,7 @@ pub fn run(args: &ProposeArgs) -> Result<()> {
     let present = chain.settings(first);
     let members = known_ids(&present, Some(chain));
     let mut amendment = Amendment::new(chain.view(first), author, args.reason.trim().to_owned());
-    let mut set = values::read(&args.sets, &present, &members)?;
+    let mut set = values::read(&named::with_ids(&args.sets, &signer)?, &present, &members)?;
     values::add_micro_batch(&mut set, first);
     set.extend(text.set);
     amendment.set = set.into_iter().collect();
@@ -83,16 +83,10 @@ pub fn run(args: &ProposeArgs) -> Result<()> {
     let mut open = Amendments::read(dir.path()).open;
     open.retain(|open| !open.motion.is_portion());
     let replaced = open.iter().find(|open| open.motion.author == author);
-    // The list leaves out withdrawals, which the outbox has.
-    let sent = signer.outbox.messages(&[], &[]);
-    let sent = sent
-        .iter()
-        .filter_map(Amendment::of)
-        .filter(|one| (one.author, one.after) == (author, amendment.after));
-    let earlier = sent
-        .map(|one| one.expires)
-        .chain(replaced.map(|open| Round(open.expires)));
-    amendment.expires = earlier.map(Round::next).fold(amendment.expires, Round::max);
+    amendment.expires = amendment
+        .expires
+        .max(Round(replaced.map_or(0, |open| open.expires + 1)));
+    signer.outbox.supersede_own(&mut amendment);
     let amended = ready::check(first, chain, &amendment, &signer.store, dir).context("this amendment is refused")?;
     let id = amendment.id();
     let motion = Motion::new(
@@ -117,30 +111,12 @@ pub fn run(args: &ProposeArgs) -> Result<()> {
     eprintln!("Amendment {} to the run {}:", id.short(), first.name);
     lines.iter().for_each(|line| eprintln!("  {line}"));
     signer.warn_of_duty(&motion);
-    if !args.yes {
-        ask()?;
+    if !args.yes && !confirm("Propose this, and vote for it?", "to propose this, add --yes")? {
+        bail!("nothing was proposed");
     }
     signer.outbox.propose(id, &amendment.sign(&signer.keys))?;
     signer.vote(id, true)?;
-    if !signer.is_taken(id) {
-        signer.outbox.withdraw(id);
-        bail!(
-            "the peer has not taken the amendment: another has passed meanwhile, or 16 of heavier members are open. See `murmur status`, and propose it again"
-        );
-    }
+    signer.must_be_taken(id)?;
     vote_with_all(&others, id, true);
     signer.report(id, args.signer.json)
-}
-
-fn ask() -> Result<()> {
-    if !std::io::stdin().is_terminal() {
-        return Err(usage("nobody can be asked here; to propose this, add --yes"));
-    }
-    eprint!("Propose this, and vote for it? [y/N] ");
-    let mut answer = String::new();
-    std::io::stdin().lock().read_line(&mut answer)?;
-    match answer.trim().to_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => bail!("nothing was proposed"),
-    }
 }

@@ -21,7 +21,7 @@ use observer::outbox::Outbox;
 use observer::output::{count, describe, print_json, quoted, usage};
 use observer::peer_dir::{DirArg, PeerDir, is_in_use};
 use observer::slots;
-use observer::stored_state::newest_state;
+use observer::stored_state::present_state;
 use serde_json::json;
 
 use crate::peer::duty;
@@ -66,6 +66,15 @@ pub(super) struct SignerArgs {
 }
 
 impl SignerArgs {
+    /// Returns the arguments with which a peer signs with its own key.
+    pub fn of_peer(dir: &DirArg) -> Self {
+        Self {
+            dir: DirArg { dir: dir.dir.clone() },
+            key_file: None,
+            json: false,
+        }
+    }
+
     /// Returns the arguments of the peer that acts, and of the peers that vote with it. In the folder of `--meet`, the first
     /// running slot that `suits` acts, and all others vote. The key of `--key-file` signs only once.
     pub fn choose(&self, suits: impl Fn(&Signer) -> bool) -> (Self, Vec<Self>) {
@@ -137,7 +146,7 @@ impl Signer {
             )));
         }
         let (store, own) = (Store::open_read_only(dir.path())?, dir.key()?);
-        let chain = newest_state(&store)?.unwrap_or_else(|| ChainState::genesis_of(agreed.id(), &agreed.settings));
+        let chain = present_state(&store)?.unwrap_or_else(|| ChainState::genesis_of(agreed.id(), &agreed.settings));
         let keys = args.key_file.as_ref().map(read_key).transpose()?;
         Ok(Self {
             is_peer: keys.as_ref().is_none_or(|keys| keys.id() == own.id()),
@@ -197,12 +206,21 @@ impl Signer {
         }
     }
 
-    /// Waits until the peer shows an amendment as open or passed. Returns whether it does.
-    pub fn is_taken(&self, id: Hash) -> bool {
+    /// Waits until the peer shows a new amendment as open or passed.
+    ///
+    /// # Errors
+    /// The peer does not take it.
+    pub fn must_be_taken(&self, id: Hash) -> Result<()> {
         let is_shown = |all: &Amendments| {
             all.open.iter().any(|one| one.motion.id == id) || all.passed.iter().any(|one| one.motion.id == id)
         };
-        is_shown(&self.wait(TAKING, is_shown))
+        if !is_shown(&self.wait(TAKING, is_shown)) {
+            self.outbox.withdraw(id);
+            bail!(
+                "the peer has not taken the amendment: another has passed meanwhile, or 16 of heavier members are open. See `murmur status`, and propose it again"
+            );
+        }
+        Ok(())
     }
 
     /// Waits until the peer has voted or refused to, and prints how the amendment stands.

@@ -1,8 +1,10 @@
-//! Finds out what has started this process. A script waits for a peer's end, so its peer must not wait for a person.
+//! Finds out what has started this process, and asks its user. A script waits for a peer's end, so its peer must not wait for a person.
 
 use std::io::{IsTerminal, stdin, stdout};
 use std::{env, fs};
 
+use anyhow::Result;
+use observer::output::usage;
 use rustix::process::{getpgrp, getpid, getppid};
 
 /// Programs that a user types before a command, and that stay as its parent.
@@ -20,4 +22,22 @@ pub fn is_interactive() -> bool {
 /// Returns whether this process is the main one of a systemd service. Its children inherit the variable.
 pub fn is_service() -> bool {
     env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid == std::process::id().to_string())
+}
+
+/// Asks the user a question, and returns whether the answer is yes. `remedy` tells a script how to do without the question.
+///
+/// # Errors
+/// There is no terminal (exit code 2).
+pub fn confirm(question: &str, remedy: &str) -> Result<bool> {
+    if !stdin().is_terminal() {
+        return Err(usage(format!("nobody can be asked here; {remedy}")));
+    }
+    eprint!("{question} [y/N] ");
+    let mut answer = String::new();
+    stdin().read_line(&mut answer)?;
+    Ok(is_yes(&answer))
+}
+
+pub(super) fn is_yes(answer: &str) -> bool {
+    matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
 }

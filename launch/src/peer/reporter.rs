@@ -14,6 +14,7 @@ use coordinatorless::ticket::PeerAddr;
 use coordinatorless::types::{Finding, Hash, PeerId, Round, RunId, SignedVerdict};
 use observer::amendments::AmendmentEvent;
 use observer::commands::invite::guest_options;
+use observer::end::RunEnded;
 use observer::events::{
     Diagnosed, Entry, Event, EventLog, FileEval, ModelMetrics, OwnStatus, RoundTrained, Stage, Status, StatusFile,
     TaskEval, now,
@@ -66,6 +67,8 @@ use super::learning::Learning;
 use super::lifecycle::invocation::Invocation;
 use super::lifecycle::phase::Role;
 use super::lifecycle::shared::Shared;
+use super::seating::Host;
+use super::serving::Serving;
 use crate::run_file::StepBounds;
 
 pub struct Reporter {
@@ -94,6 +97,8 @@ pub struct Reporter {
     losses: Losses,
     /// Whether the ticket was printed. Only the creator of a run prints one.
     ticket_printed: bool,
+    host: Host,
+    serving: Serving,
     /// Lines that wait for the first status, so that the ticket comes before them.
     early_lines: Option<Vec<String>>,
     gathering: Gathering,
@@ -163,6 +168,8 @@ impl Reporter {
             outlook: None,
             described: None,
             ticket_printed: shared.role == Role::Standby,
+            host: Host::new(dir.clone(), shared.peer.keys.clone()),
+            serving: Serving::new(shared.lobby.clone()),
             early_lines: Some(Vec::new()),
             gathering: Gathering::new(shared.lobby.clone()),
             dir,
@@ -563,6 +570,9 @@ impl Reporter {
                 self.warn(text);
             }
         }
+        if let Some(text) = self.serving.in_words() {
+            health.text = format!("{} {text}", health.text);
+        }
         health
     }
 
@@ -631,7 +641,9 @@ impl Reporter {
             .is_reachable()
             .then(|| ticket(self.run, node, &addr, &self.net, &self.lobby))
             .flatten();
-        self.print_ticket_once(node, ticket.as_deref());
+        if !self.host.follow(&node.chain, &self.context.config, ticket.as_deref()) {
+            self.print_ticket_once(node, ticket.as_deref());
+        }
         for line in self.early_lines.take().into_iter().flatten() {
             self.progress.note(&line);
         }
@@ -698,6 +710,23 @@ impl Reporter {
             tracing::error!("{error:#}");
         }
         self.watch_disk(node.disk);
+        self.record_end_if_serving(node);
+    }
+
+    /// Records the run's end for a validator that serves on, because scripts wait for it. Other peers record it when they stop.
+    fn record_end_if_serving(&mut self, node: &NodeStatus) {
+        if let Some(awaited) = self.serving.begins()
+            && let Some(mut end) = RunEnded::of(&node.chain, &self.context.config, &self.me, node.model)
+        {
+            end.ruin = self.losses.ruin_of_last(&self.context, node);
+            end.serves_until = Some(awaited.until);
+            let serving = self.serving.in_words().unwrap_or_default();
+            self.progress.line(&format!("{}\n{serving}", end.in_words()));
+            self.log(Entry::RunEnded(end.clone()));
+            if let Err(error) = end.write(self.dir.path()) {
+                tracing::error!("{error:#}");
+            }
+        }
     }
 
     /// Returns the round and the root of the model. While a restarted peer rebuilds its model, these are the ones with which it

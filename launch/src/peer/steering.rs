@@ -1,7 +1,8 @@
 //! This peer's part in amendments. It sends what its user has put into the outbox, votes by hand or by following
-//! stewards or for a repair or more text once it is ready, and writes `amendments.json`.
+//! stewards or for a repair, more text or its own seat once it is ready, and writes `amendments.json`.
 
 mod expected;
+mod nomination;
 mod portions;
 mod reader;
 pub(crate) mod ready;
@@ -28,9 +29,11 @@ use observer::awaited;
 use observer::events::now;
 use observer::outbox::Outbox;
 use observer::output::describe;
+use observer::stored_state::keep_gathered;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use self::nomination::Nomination;
 pub use self::repair::Repair;
 pub use self::setup::Setup;
 use self::supply::Supply;
@@ -61,6 +64,9 @@ pub struct Voter {
     /// `None` in a peer that only serves, which measures no model.
     repair: Option<Repair>,
     supply: Supply,
+    nomination: Nomination,
+    /// The roster with which commands check amendments until round 1 is decided.
+    roster: Option<Hash>,
     /// The start of this task, and the same moment in Unix seconds.
     began: (Instant, f64),
     checks: BTreeMap<Hash, Readiness>,
@@ -81,6 +87,8 @@ impl Voter {
             outbox,
             repair,
             supply: Supply::default(),
+            nomination: Nomination::new(&setup),
+            roster: None,
             consent: Consent::default(),
             began: (Instant::now(), now()),
             checks: BTreeMap::new(),
@@ -112,6 +120,10 @@ impl Voter {
 
     fn update(&mut self, node: &NodeStatus) -> Result<()> {
         let (chain, context) = (&node.chain, self.setup.context.clone());
+        if chain.agreed.is_gathered() && self.roster != Some(chain.agreed.record) {
+            keep_gathered(&self.setup.store, chain)?;
+            self.roster = Some(chain.agreed.record);
+        }
         let (settings, mut open) = (chain.settings(&context.config), self.setup.steering.open());
         let repairs = self
             .repair
@@ -120,6 +132,7 @@ impl Voter {
         // A repair that fails must not keep this peer from other votes.
         let repairs = repairs.unwrap_or_else(|| Ok(Vec::new()));
         let portions = self.supply.update(&self.setup, chain, &open);
+        let seats = self.nomination.update(&self.setup, chain, &open);
         open.retain(|one| !withdrawal::is_withdrawal(&one.amendment, &settings));
         let steering = &chain.typed_settings(&context.config).steering;
         let mut shown = Amendments::default();
@@ -128,7 +141,8 @@ impl Voter {
         let mut plan = self
             .consent
             .plan(elapsed, &open, &shown.follows, micros(steering.wait_secs));
-        plan.extend(repairs.iter().chain(&portions).flatten().map(|id| (*id, 0)));
+        let own = repairs.iter().chain(&portions).chain(&seats);
+        plan.extend(own.flatten().map(|id| (*id, 0)));
         self.checks.retain(|id, _| open.iter().any(|one| one.id == *id));
         let wanted = open
             .iter()
@@ -163,7 +177,7 @@ impl Voter {
             }
             self.shown = shown;
         }
-        repairs.and(portions).map(drop)
+        repairs.and(portions).and(seats).map(drop)
     }
 
     /// Votes yes if that is due and this peer is ready. Returns this peer's ballot. `followed` is the time from which

@@ -35,8 +35,14 @@ pub(super) fn has_keyboard() -> bool {
     std::io::stdin().is_terminal() && unsafe { libc::tcgetpgrp(libc::STDIN_FILENO) == libc::getpgrp() }
 }
 
-/// Returns whether a line was typed since the last call. Does not wait.
-fn has_typed() -> bool {
+/// Discards what was typed so far. Call it only while this process [has the keyboard](has_keyboard).
+pub(super) fn forget_typed() {
+    // SAFETY: the call takes and returns numbers only.
+    unsafe { libc::tcflush(libc::STDIN_FILENO, libc::TCIFLUSH) };
+}
+
+/// Returns the next line that was typed. Does not wait.
+pub(super) fn typed_line() -> Option<String> {
     let mut input = libc::pollfd {
         fd: libc::STDIN_FILENO,
         events: libc::POLLIN,
@@ -45,7 +51,9 @@ fn has_typed() -> bool {
     let mut line = [0; 256];
     // SAFETY: the pointer is to one initialised entry.
     let is_readable = unsafe { libc::poll(&raw mut input, 1, 0) } > 0;
-    is_readable && rustix::io::read(std::io::stdin(), &mut line).is_ok_and(|len| line[..len].contains(&b'\n'))
+    let len = is_readable.then(|| rustix::io::read(std::io::stdin(), &mut line).ok())??;
+    let line = String::from_utf8_lossy(&line[..len]);
+    line.contains('\n').then(|| line.into_owned())
 }
 
 /// Starts the run when the user presses Enter. Ends with the wait.
@@ -55,9 +63,8 @@ pub(super) async fn listen(lobby: Lobby) {
         let listens = has_keyboard();
         if listens && !was_listening {
             // An impatient Enter from before the ticket must not start the run.
-            // SAFETY: the call takes and returns numbers only.
-            unsafe { libc::tcflush(libc::STDIN_FILENO, libc::TCIFLUSH) };
-        } else if listens && has_typed() {
+            forget_typed();
+        } else if listens && typed_line().is_some() {
             lobby.hurry();
         }
         was_listening = listens;

@@ -13,7 +13,7 @@ use super::kind_settings::Kind;
 
 const AMONG_FRIENDS: &str = "This is a run among friends: you trust everybody who can join. The members that are online decide everything, so one that is alone can take the run. To admit strangers, add --open.";
 const AMONG_GUESTS: &str = "This is a private run among friends: you trust everybody that you invite. The members that are online decide everything, so one that is alone can take the run. If they do not trust each other, add --set validators=self.";
-const WITH_VALIDATORS: &str = "This is a run with validators: you trust that fewer than a third of them lie, and the run waits while a third are away. At first you are the only validator, so members must trust you entirely, and this peer must stay online until you name others. Four survive one fault: give three people a pass with `murmur invite --seats 3`, and name all four with `murmur propose --set validators=ID,ID,ID,ID`.";
+const WITH_VALIDATORS: &str = "This is a run with validators: you trust that fewer than a third of them lie, and the run waits while a third are away. At first you are the only validator, so members must trust you entirely, and this peer must stay online until you name others. Four survive one fault.";
 
 const AUDITS_OF_VALIDATORS: &str = "False work does not pay: the validators audit a member more often the fewer points it has to lose, and its steps grow with those points.";
 

@@ -6,6 +6,8 @@
 //!
 //! An open run admits everybody to its network. There a pass spares its holder the entry test, and makes it trusted.
 //!
+//! The present validators are inviters too, so that a run can do without its founder.
+//!
 //! **Limits.**
 //! - A removed member keeps what it has, and a peer that lacks the removing record still serves it.
 //! - A pass expires by each member's clock. The chain checks only a round, about ten times as far away; until then, a
@@ -129,13 +131,14 @@ impl Guests {
         self.passes(run).filter(|_| !run.is_open())
     }
 
-    /// The list by which the next record checks passes, in a private run or an open one; `None` if the run has no inviters.
+    /// The list by which the next record checks passes, in a private run or an open one; `None` if the run is neither.
     pub fn passes(&self, run: RunView<'_>) -> Option<GuestList> {
         let settings = run.settings();
-        let inviters = BTreeSet::from_iter(settings.steering.inviters.clone());
-        if inviters.is_empty() {
+        let steering = &settings.steering;
+        if steering.inviters.is_empty() && !run.is_open() {
             return None;
         }
+        let inviters = BTreeSet::from_iter(steering.inviters.iter().chain(&steering.validators).copied());
         let mut taken = BTreeMap::new();
         for (_, pass) in &self.seats {
             *taken.entry(*pass).or_default() += 1;
@@ -155,6 +158,12 @@ impl Guests {
             taken,
             room: MAX_GUESTS.saturating_sub(self.seats.len()),
         })
+    }
+
+    /// The guests that have taken a seat of the pass with this key, oldest first.
+    pub fn of_pass(&self, key: PeerId) -> impl Iterator<Item = PeerId> {
+        let seats = self.seats.iter().filter(move |(_, pass)| *pass == key);
+        seats.map(|(guest, _)| *guest)
     }
 
     /// Returns [`Self::passes`] if the list does not know the peer `id`.

@@ -95,6 +95,18 @@ fn validators_have_one_vote_each_whoever_works_and_all_of_them_propose() {
 }
 
 #[test]
+fn the_present_validators_can_invite() {
+    let inviters = |run: &Run| {
+        let list = run.chain.guests.passes(run.chain.view(&run.config)).unwrap();
+        Vec::from_iter(list.inviters().map(|id| run.index(id)))
+    };
+    let mut run = validated(2);
+    assert_eq!(inviters(&run), [0, 1]);
+    appoint(&mut run, &[1, 2, 3], Vec::new());
+    assert_eq!(inviters(&run), [1, 2, 3]);
+}
+
+#[test]
 fn a_new_list_needs_a_quorum_of_the_old_one_and_each_new_validator() {
     let mut run = validated(4);
     play(&mut run, 1);

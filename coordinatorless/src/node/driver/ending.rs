@@ -5,10 +5,13 @@ use std::time::{Duration, Instant};
 use super::{Command, Driver};
 use crate::chain::members::MemberStatus;
 use crate::node::context::NodeError;
+use crate::node::latecomers::entitled;
 use crate::node::linger::Demand;
 use crate::notice::Notice;
+use crate::pass::unix_time;
 use crate::protocol::UnopenedRound;
 use crate::protocol::event::{Event, Timer};
+use crate::types::PeerId;
 
 /// How long a peer waits for its connections to close after the run's end. All peers stop at once then, and a goodbye to one
 /// that has just gone would wait three seconds for its answer.
@@ -88,6 +91,7 @@ impl Driver {
 
     /// Whether the run has ended and nobody needs this peer any more, or the members that could end it stay away (R31).
     pub(super) fn is_past_the_end(&mut self) -> Result<bool, NodeError> {
+        self.await_latecomers()?;
         let (state, chain, round) = (&self.state, self.state.chain(), self.tip().1);
         let is_done = (self.sync.is_at(round) && self.storage.is_idle()) || self.linger.lacks_model;
         if !is_done || !chain.has_ended(&self.context.config.run) {
@@ -114,7 +118,45 @@ impl Driver {
             // The others stay until they hear that this peer has the end.
             self.handle(Event::Timer(Timer::Heartbeat))?;
         }
-        Ok(self.linger.is_due(Instant::now(), demand))
+        let is_due = self.linger.is_due(Instant::now(), demand);
+        let awaited = self
+            .latecomers
+            .awaited(unix_time())
+            .filter(|_| !self.linger.lacks_model);
+        if is_due || awaited.is_none() {
+            self.lobby.serve(awaited);
+        }
+        Ok(is_due && awaited.is_none())
+    }
+
+    /// Lets a validator that has just got the end wait for the members that lack it.
+    fn await_latecomers(&mut self) -> Result<(), NodeError> {
+        let (state, chain, config) = (&self.state, self.state.chain(), &self.context.config.run);
+        if !chain.is_validator(&state.id()) || !chain.has_ended(config) {
+            return Ok(());
+        }
+        let has_end = |id: &PeerId| {
+            state
+                .tips()
+                .any(|(other, tip)| other == *id && tip >= chain.agreed.round)
+        };
+        let missing = || {
+            Vec::from_iter(
+                entitled(chain, config, state.id())
+                    .into_iter()
+                    .filter(|id| !has_end(id)),
+            )
+        };
+        Ok(self.latecomers.begin(&self.context.store, unix_time(), missing)?)
+    }
+
+    /// Takes note of a peer that has this peer's last record.
+    pub(super) fn note_that_has_end(&mut self, id: PeerId) -> Result<(), NodeError> {
+        if self.latecomers.strike(&self.context.store, id)? {
+            // The member may still need the model, so the usual stay begins again.
+            self.linger.reset();
+        }
+        Ok(())
     }
 
     /// Tells the other members that this peer leaves, and stops once they can do without it.

@@ -102,6 +102,12 @@ impl Driver {
         if self.has_expired_pass(&message) {
             return Ok(());
         }
+        // The protocol keeps no heartbeats of former members.
+        if let Body::Heartbeat(heartbeat) = &message.body
+            && heartbeat.tip == self.state.chain().agreed.record
+        {
+            self.note_that_has_end(message.signer)?;
+        }
         self.handle(Event::Message { from, message })
     }
 

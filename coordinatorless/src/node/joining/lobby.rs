@@ -14,6 +14,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use crate::chain::members::MAX_MEMBERS;
 use crate::names::Name;
 use crate::net::Net;
+use crate::node::latecomers::Awaited;
 use crate::types::{Change, PeerId};
 use crate::wire::Canonical;
 
@@ -83,6 +84,7 @@ struct Shared {
     is_ready: bool,
     has_ended: bool,
     stays_after_restart: bool,
+    latecomers: Option<Awaited>,
     callers: BTreeMap<PeerId, Caller>,
     /// The last answer to this peer's own calls.
     answer: Option<Reception>,
@@ -130,7 +132,17 @@ impl Lobby {
         self.shared().has_ended
     }
 
-    /// Notes whether the founder itself could train at once.
+    /// The members for which this validator serves on, once it has measured the last model and would stop otherwise.
+    pub fn latecomers(&self) -> Option<Awaited> {
+        let shared = self.shared();
+        shared.latecomers.filter(|_| shared.is_ready)
+    }
+
+    pub(in crate::node) fn serve(&self, latecomers: Option<Awaited>) {
+        self.shared().latecomers = latecomers;
+    }
+
+    /// Notes whether this peer has its model, and has measured it. A founder could then train at once.
     pub fn set_ready(&self, is_ready: bool) {
         self.shared().is_ready = is_ready;
     }

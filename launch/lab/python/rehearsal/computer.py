@@ -94,6 +94,8 @@ class Computer:
 
     def first_options(self) -> list[str]:
         place = ["--relay", "none", "--bind", f"{self.hosts.address(self.number)}:4000", "--name", self.name]
+        # A story's absent members return only after all others have stopped.
+        place += ["--serve-for", "0"]
         return [*place, "--device", "cpu", "--threads", "1", *["--no-training"] * self.member.is_server]
 
     def exit_code(self) -> int | None:

@@ -23,6 +23,7 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
     ("Bring people in", &[
         ("ticket", "Prints a new ticket for others to join with. The peer must be running."),
         ("invite", "Prints a ticket with a pass, for a private or an open run. The peer must be running."),
+        ("seat", "Names the owners that have taken a validator's invitation as validators. The peer must be running.\n\nThe invitation comes from `murmur new` or `murmur invite --owners`. The command shows who has taken it, and asks first."),
         ("relay", "Runs a relay for peers that cannot reach each other directly."),
     ]),
     ("Lend your computer", &[

@@ -7,22 +7,22 @@ use clap::Args;
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::guests::GuestList;
 use coordinatorless::config::RunConfig;
-use coordinatorless::pass::{Invitation, Terms, unix_time};
+use coordinatorless::config::steering::MAX_KEYS;
+use coordinatorless::pass::{Pass, unix_time};
 use coordinatorless::store::Store;
 use coordinatorless::ticket::Ticket;
-use coordinatorless::types::Round;
 use serde_json::json;
 
 use super::ledger::state_after;
 use crate::output::{count, print_json, quoted, time, usage};
+use crate::owners::Owners;
+use crate::passes::{USUAL_DAYS, sign_pass};
 use crate::peer_dir::{DirArg, OwnSettings, PeerDir};
 use crate::peer_view::PeerView;
 use crate::slots;
 
 /// Longest life of a pass, in days.
 const MAX_DAYS: f64 = 3650.0;
-/// A pass lasts for this many times the rounds that are expected before it expires, since rounds may get shorter.
-const SPARE: f64 = 10.0;
 
 #[derive(Debug, Args)]
 pub struct InviteArgs {
@@ -31,8 +31,11 @@ pub struct InviteArgs {
     /// Number of peers that can join with the ticket.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1024))]
     seats: u32,
+    /// Invite the owners of N further validators, and print the command with which they join. `murmur seat` then names them.
+    #[arg(long, value_name = "N", conflicts_with = "seats", value_parser = clap::value_parser!(u32).range(1..MAX_KEYS as i64))]
+    owners: Option<u32>,
     /// Days within which they must join. They stay members afterwards.
-    #[arg(long, value_name = "DAYS", default_value_t = 7.0)]
+    #[arg(long, value_name = "DAYS", default_value_t = USUAL_DAYS)]
     days: f64,
     /// Print one JSON object.
     #[arg(long)]
@@ -59,6 +62,11 @@ pub(super) fn last_state(dir: &PeerDir) -> Result<(ChainState, RunConfig)> {
 pub fn guest_options(settings: &OwnSettings) -> String {
     let own_relay = settings.relay.as_deref().filter(|relay| relay.contains("://"));
     own_relay.map_or_else(String::new, |url| format!(" --relay {}", quoted(Path::new(url))))
+}
+
+/// Returns the command with which the owner of a validator joins. `ticket` has its pass.
+pub fn owners_command(ticket: &str, settings: &OwnSettings) -> String {
+    format!("murmur join {ticket} --validator{}", guest_options(settings))
 }
 
 /// Leaves the standard output to the ticket, which scripts read.
@@ -98,11 +106,17 @@ pub fn run(args: &InviteArgs) -> Result<()> {
     let ticket: Ticket = peer.ticket()?.parse()?;
     let keys = dir.key()?;
     let (state, config) = last_state(&dir)?;
-    let Some(list) = state.guests.passes(state.view(&config)) else {
-        return Err(usage(match state.view(&config).is_open() {
-            true => {
-                "this open run has no inviters, so everybody takes its entry test; to give passes, propose --set inviters=ID"
+    if args.owners.is_some() && !state.is_validator(&keys.id()) {
+        return Err(usage(match state.has_validators() {
+            true => "--owners: only a validator can invite further ones; `murmur status` names them",
+            false => {
+                "--owners: this run has no validators; `murmur new RUN --continue DIR --open` creates a successor that has some"
             }
+        }));
+    }
+    let Some(list) = state.guests.passes(state.view(&config)) else {
+        return Err(usage(match state.has_validators() {
+            true => "the run has closed, so it takes no passes; to admit guests, propose --set inviters=ID",
             false => {
                 "the run is public, so nobody needs an invitation; `murmur ticket` prints a ticket, and `murmur new --private` creates a private run"
             }
@@ -116,35 +130,52 @@ pub fn run(args: &InviteArgs) -> Result<()> {
             keys.id()
         )));
     }
-    if args.seats as usize > list.room() {
+    let seats = args.owners.unwrap_or(args.seats);
+    if seats as usize > list.room() {
         return Err(usage(format!(
-            "--seats {}: the run has room for {} more; further guests need a successor run",
-            args.seats,
+            "--seats {seats}: the run has room for {} more; further guests need a successor run",
             count(list.room() as u64, "guest")
         )));
     }
-    let secs = (args.days * 86_400.0).ceil();
     let planned = 1.0 / dir.run_config()?.timing.train_secs;
     let measured = status.tokens_per_sec * status.round as f64 / status.tokens.max(1) as f64;
-    let rounds = (SPARE * secs * planned.max(measured)).ceil() as u64;
-    let last_round = Round(ticket.checkpoint.1.0.saturating_add(rounds));
-    let terms = Terms::new(args.seats, unix_time() + secs as u64, last_round);
-    let invitation = Invitation::new(ticket.run, &keys, terms, rand::random());
-    let (ticket, pass) = (ticket.with_pass(&invitation), invitation.pass().key);
-    if args.json {
-        return print_json(&json!({"ticket": ticket, "pass": pass, "seats": terms.seats, "expires": terms.expires}));
+    let invitation = sign_pass(&ticket, &keys, seats, args.days, planned.max(measured));
+    if args.owners.is_some() {
+        let mut owners = Owners::read(&dir).unwrap_or_default();
+        owners.add(&ticket, &invitation, &state, &config);
+        let present = state.validators().map_or(0, |all| all.count());
+        if present + owners.awaited(&state) > MAX_KEYS {
+            return Err(usage(format!(
+                "--owners {seats}: a run has at most {MAX_KEYS} validators, and this one has {present}; invite fewer"
+            )));
+        }
+        owners.write(&dir)?;
     }
-    println!("{ticket}");
-    tell_options(&peer.settings);
-    let effect = match state.view(&config).is_open() {
-        true if state.has_validators() => "its holders skip the entry test",
-        true => "its holders skip the entry test, and vote without an audit",
+    let (ticket, pass) = (ticket.with_pass(&invitation), invitation.pass());
+    if args.json {
+        return print_json(&json!({"ticket": ticket, "pass": pass.key, "seats": seats, "expires": pass.terms.expires}));
+    }
+    if args.owners.is_some() {
+        println!("{}", owners_command(&ticket, &peer.settings));
+        eprintln!("Send this line to each owner. `murmur seat` shows who has taken it, and names them as validators.");
+    } else {
+        println!("{ticket}");
+        tell_options(&peer.settings);
+    }
+    eprintln!("{}", terms_in_words(pass, &state, &config));
+    Ok(())
+}
+
+/// Says whom a pass admits, why it is a secret, and how to withdraw it.
+pub fn terms_in_words(pass: &Pass, state: &ChainState, config: &RunConfig) -> String {
+    let effect = match state.view(config).is_open() {
+        true => "its holders skip the entry test",
         false => "it opens the run's text and model",
     };
-    eprintln!(
-        "This ticket admits {} within {}. Keep it secret: {effect}.\nTo withdraw it, bar its pass, and list all keys that are barred already: murmur propose --set barred={pass}",
-        count(u64::from(args.seats), "peer"),
-        time(secs)
-    );
-    Ok(())
+    format!(
+        "This ticket admits {} within {}. Keep it secret: {effect}.\nTo withdraw it, bar its pass, and list all keys that are barred already: murmur propose --set barred={}",
+        count(u64::from(pass.terms.seats), "peer"),
+        time(pass.terms.expires.saturating_sub(unix_time()) as f64),
+        pass.key
+    )
 }

@@ -8,7 +8,7 @@ use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use coordinatorless::names::Name;
 use serde::{Deserialize, Serialize};
 
-use super::values::{Following, KnownPeer, PublicAddress, Written, payout_address, switch};
+use super::values::{Following, KnownPeer, PublicAddress, Span, Written, payout_address, switch};
 use crate::allowance::{Hours, TrafficLimit};
 use crate::arguments::with_absence;
 use crate::output::Bytes;
@@ -33,6 +33,9 @@ macro_rules! options {
             /// Whether this peer trained alone when it ran last. Others cannot reach a peer that trains alone.
             #[serde(skip_serializing_if = "std::ops::Not::not")]
             pub alone: bool,
+            /// Whether the user has accepted a validator's duties, and the run has yet to name this peer.
+            #[serde(skip_serializing_if = "std::ops::Not::not")]
+            pub accepts_duties: bool,
             /// The ticket with which this peer joined.
             pub ticket: Option<String>,
             /// Peers to contact first.
@@ -110,7 +113,7 @@ impl<T> Holder<T> for Vec<T> {
 /// Lets an option take the word `default`, and also `none` unless that is one of its values.
 fn resettable<T: Clone + Send + Sync + 'static>(arg: Arg) -> Arg {
     match arg.get_id().as_str() {
-        "follow" | "name" | "payout_address" | "relay" => with_absence::<T>(arg, &["default"]),
+        "follow" | "name" | "payout_address" | "relay" | "serve_for" => with_absence::<T>(arg, &["default"]),
         _ => with_absence::<T>(arg, &["default", "none"]),
     }
 }
@@ -181,7 +184,7 @@ options! {
         #[arg(long, env = "MURMUR_DHT", value_name = "true|false", num_args = 0..=1, default_missing_value = "true")]
         dht: Option<bool>,
         /// Keep all records of the run, and fetch those that are missing. Otherwise a peer joins from a recent state, and keeps a
-        /// week of records [default: true for a run's founder, false for a peer that joins].
+        /// week of records [default: true for a run's founder and its validators, false for other members].
         #[arg(long, env = "MURMUR_ARCHIVE", value_name = "true|false", num_args = 0..=1, default_missing_value = "true")]
         #[serde(skip)] // The peer's database remembers it.
         archive: Option<bool>,
@@ -201,6 +204,9 @@ options! {
         #[arg(long, env = "MURMUR_NO_TRAINING", value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         #[serde(deserialize_with = "switch")]
         no_training: Option<bool>,
+        /// As a validator, serve for at most this long after the run's end, such as 2h or 30d, while a member with points has not fetched the end [default: 7d at a terminal or as a service, 1h in a script, 0 with --rounds or --meet].
+        #[arg(long, env = "MURMUR_SERVE_FOR", value_name = "TIME")]
+        serve_for: Option<Written<Span>>,
         /// Use your Hugging Face token and cache for the gated or private files that the run names. This peer passes them on to other members, so allow it only in a run that you trust.
         #[arg(long, env = "MURMUR_HUB_LOGIN", value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         #[serde(deserialize_with = "switch")]

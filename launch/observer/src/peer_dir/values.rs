@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::net::SocketAddr;
 use std::str::FromStr;
+use std::time::Duration;
 
 use coordinatorless::config::is_payout_address;
 use coordinatorless::evm::Address;
@@ -41,6 +42,19 @@ impl<'de, T: FromStr<Err: Display>> Deserialize<'de> for Written<T> {
 /// Reads `true` or `false`, with or without quotes.
 pub(super) fn switch<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<bool>, D::Error> {
     Written::deserialize(deserializer).map(|written| Some(written.value))
+}
+
+/// A length of time. A number without a unit counts hours.
+#[derive(Clone, Copy, Debug)]
+pub struct Span(pub Duration);
+
+impl FromStr for Span {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let span = Duration::try_from_secs_f64(crate::typed::seconds(text, 3600.0)?);
+        span.map(Self).map_err(|error| error.to_string())
+    }
 }
 
 /// The value of `--public-address`.

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::Result;
+use coordinatorless::config::RunConfig;
 use observer::output::{count, describe};
 use observer::peer_dir::{OwnSettings, PeerDir};
 use observer::validators::audit_steps;
@@ -42,27 +43,25 @@ pub fn check_run(
             .unwrap_or_else(|error| failed("entry", error)));
     }
     if !config.to_typed().steering.validators.is_empty() {
-        add(check_duty(subject, figures.tokens_per_sec));
+        // Only a founder must be a validator, and only a founder has the run file.
+        let role = subject.members.map(|_| "the founder, which is the first validator");
+        add(check_duty(config, figures.tokens_per_sec, role));
     }
     Some(figures)
 }
 
-/// Says whether this device could be a validator. Only a founder must be one, and only a founder has the run file.
-fn check_duty(subject: &Subject, tokens_per_sec: f64) -> Check {
-    let is_founder = subject.members.is_some();
-    let (state, text) = match duty::lack(&subject.config, tokens_per_sec) {
-        None => (
+/// Says whether this device could be a validator. `role` names the user if it has to be one.
+pub fn check_duty(config: &RunConfig, tokens_per_sec: f64, role: Option<&str>) -> Check {
+    let (state, text) = match (duty::lack(config, tokens_per_sec), role) {
+        (None, _) => (
             State::Ok,
             format!(
                 "fast enough for a validator, which replays up to {} in a round, and must stay online",
-                count(audit_steps(&subject.config), "step")
+                count(audit_steps(config), "step")
             ),
         ),
-        Some(lack) if is_founder => (
-            State::Warning,
-            format!("too slow for the founder, which is the first validator: {lack}"),
-        ),
-        Some(lack) => (
+        (Some(lack), Some(role)) => (State::Warning, format!("too slow for {role}: {lack}")),
+        (Some(lack), None) => (
             State::Ok,
             format!("this machine may train, but should not become a validator: {lack}"),
         ),

@@ -22,6 +22,7 @@ pub(super) fn kept_options(from: &PeerDir, is_founder: bool) -> Result<OwnSettin
         hub_login: None,
         payout_address: old.payout_address.clone().or_else(|| address_in_ledger(from)),
         alone: false,
+        accepts_duties: false,
         ticket: None,
         known: Vec::new(),
         ..old

@@ -8,7 +8,9 @@ use observer::passes::keep_pass;
 use observer::peer_dir::{MachineOptions, NetworkOptions, OwnSettings, PeerDir};
 
 use crate::device::{devices, threads};
+use crate::peer::archive;
 use crate::peer::joining::network;
+use crate::peer::lifecycle::directory::open_store;
 
 /// Settings of a peer in a network. An option overrides its environment variable, which overrides `peer.toml`.
 #[derive(Debug, Args)]
@@ -48,7 +50,7 @@ impl PeerOptions {
         if self.network.resets_archive() && dir.run_file().is_file() {
             let me = dir.key()?.id();
             let is_founder = dir.run_config()?.genesis.iter().any(|founder| founder.id == me);
-            local.archive = Some(is_founder || local.is_server());
+            archive::reset(&open_store(dir)?, is_founder || local.is_server())?;
         }
         if let Some(text) = ticket {
             local.ticket = Some(keep_pass(dir, text)?);

@@ -15,7 +15,7 @@ const CARRIED: [&str; 5] = [
     "--dir=/elsewhere",
 ];
 /// The arguments that have done their work before a rest can begin, or whose effect is in the peer's directory by then.
-const USED_UP: &str = "run set continue accept-contested private open steward wait-for unsafe-economics show-economics ticket new-key among-friends";
+const USED_UP: &str = "run set continue accept-contested private open steward wait-for unsafe-economics show-economics ticket new-key among-friends validator accept-duties";
 /// The options with which no peer rests, and the one that does the carrying.
 const WITHOUT_REST: &str = "show help meet invocation";
 

@@ -113,10 +113,14 @@ fn advice_on_key(name: &str, present: &RunConfig) -> String {
     }
 }
 
-fn value_of(key: &str, text: &str, present: &RunConfig, members: &[PeerId]) -> Result<Option<Value>, String> {
-    let is_none = ["none", "never", "off", "false"]
+pub fn means_none(text: &str) -> bool {
+    ["none", "never", "off", "false"]
         .iter()
-        .any(|word| text.trim_matches(['"', '\'']).eq_ignore_ascii_case(word));
+        .any(|word| text.trim_matches(['"', '\'']).eq_ignore_ascii_case(word))
+}
+
+fn value_of(key: &str, text: &str, present: &RunConfig, members: &[PeerId]) -> Result<Option<Value>, String> {
+    let is_none = means_none(text);
     let items = || {
         let each = text.split(|c: char| "[]\"',".contains(c) || c.is_whitespace());
         each.filter(|item| !item.is_empty() && !is_none)

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use coordinatorless::chain::ChainState;
 use coordinatorless::config::mix::MAIN;
+use coordinatorless::node::NodeStatus;
 use coordinatorless::types::Hash;
 use observer::held_out::{HeldOutLosses, TaskScore};
 use observer::peer_dir::{PeerDir, write_whole};
@@ -130,6 +131,13 @@ impl Losses {
     /// Returns whether the latest measurement is of the model with this root.
     pub fn ends_with(&self, root: Hash) -> bool {
         self.lock().0.last().is_some_and(|last| last.of.root == root)
+    }
+
+    /// Describes how the node's present model is ruined, if this peer has measured that.
+    pub fn ruin_of_last(&self, context: &RunContext, node: &NodeStatus) -> Option<String> {
+        let lineage = self.lineage(context, &node.chain);
+        let is_measured = node.model.is_some_and(|(_, root)| self.ends_with(root));
+        (is_measured || lineage.has_diverged).then(|| lineage.ruin())?
     }
 
     /// Forgets the models after `round`, which belong to a branch that this peer has left.

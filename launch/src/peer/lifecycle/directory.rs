@@ -20,6 +20,7 @@ use observer::stored_state::newest_state;
 use super::phase::{Allowance, Found, Role};
 use super::traffic::allowance;
 use crate::ids::{id_of, known_ids};
+use crate::peer::archive;
 use crate::peer_files::{delete_damaged, delete_unfinished};
 
 /// A peer whose directory this process has locked.
@@ -47,8 +48,10 @@ impl OpenPeer {
             complete_follow(&mut local, &dir, &store, &agreed.settings)?;
         }
         // Records that are here already stay, unless the user says otherwise.
-        if local.archive.is_some() || (!has_joined && store.tip()?.is_none()) {
-            store.set_prunes(local.archive != Some(true))?;
+        if let Some(keeps_all) = local.archive {
+            archive::choose(&store, keeps_all)?;
+        } else if !has_joined && store.tip()?.is_none() {
+            archive::reset(&store, false)?;
         }
         delete_unfinished(&dir);
         delete_damaged(&dir)?;
@@ -148,6 +151,7 @@ pub fn restore_run_file(dir: &PeerDir) -> Result<()> {
 fn keep_wishes(dir: &PeerDir, given: OwnSettings) -> Result<()> {
     dir.write_own_settings(&OwnSettings {
         name: given.name,
+        accepts_duties: given.accepts_duties,
         hours: given.hours,
         max_traffic: given.max_traffic,
         max_upload: given.max_upload,

@@ -38,6 +38,7 @@ use crate::peer::data::text::Sources;
 use crate::peer::reporter::Reporter;
 use crate::peer::resources::capacity;
 use crate::peer::resources::in_memory::InMemory;
+use crate::peer::serving;
 use crate::peer::steering::{self, Repair, Voter};
 
 /// The node's channels to the network and to the tasks that accompany it.
@@ -159,6 +160,7 @@ impl NodeExtras {
             .standing_by(shared.role == Role::Standby)
             .going_on_alone(!shared.machine.invocation.awaits_voters())
             .voting_without_log(shared.machine.invocation.vote_without_log)
+            .serving_latecomers(serving::longest(&shared.peer.local, &shared.machine.invocation))
             .awaited_voters(self.awaited_voters)
             .lacks_source(self.lacks_source)
             .lobby(shared.lobby.clone())

@@ -42,14 +42,21 @@ impl Summary {
         let last = shared.status.borrow().clone();
         if let Some(last) = last {
             needs::warn(shared, &last);
-            let mut ruin = ruin(shared, &last);
+            let ruin = shared
+                .trains()
+                .then(|| shared.losses.ruin_of_last(&shared.context, &last));
+            let mut ruin = ruin.flatten();
             let model = newest_model(&last, &shared.peer.store);
             let reached = last.model.zip(shared.machine.invocation.last_round);
             let end = RunEnded::of(&last.chain, config, &shared.peer.keys.id(), model);
             if let Some(mut end) = end {
                 end.ruin = ruin.take();
+                // A validator that has served on has logged the end already.
+                let is_logged = RunEnded::read(shared.peer.dir.path()).is_some();
                 end.write(shared.peer.dir.path())?;
-                log.log(Entry::RunEnded(end))?;
+                if !is_logged {
+                    log.log(Entry::RunEnded(end))?;
+                }
                 progress = if shared.peer.local.is_server() {
                     Outcome::Serving
                 } else {
@@ -96,20 +103,6 @@ impl Summary {
             log.log(Entry::Event(Event::Stopped { reason }))?;
         }
         self.result
-    }
-}
-
-/// Describes how the peer's last model is ruined, if it is.
-fn ruin(shared: &Shared<'_>, last: &NodeStatus) -> Option<String> {
-    if !shared.trains() {
-        return None;
-    }
-    let lineage = shared.losses.lineage(&shared.context, &last.chain);
-    let is_measured = last.model.is_some_and(|(_, root)| shared.losses.ends_with(root));
-    if is_measured || lineage.has_diverged {
-        lineage.ruin()
-    } else {
-        None
     }
 }
 

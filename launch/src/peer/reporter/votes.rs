@@ -63,7 +63,7 @@ impl Voters {
 /// Says that the peer `me` waits for the `awaited` voters, and what its user can do.
 pub fn waiting(node: &NodeStatus, config: &RunConfig, me: &PeerId, awaited: &[PeerId], dir: &Path) -> String {
     if node.chain.has_validators() {
-        return waiting_for_validators(awaited, dir);
+        return waiting_for_validators(node, config, me, awaited, dir);
     }
     let who = Voters::of(&node.weights, |id| awaited.contains(id)).in_words(dir);
     let text = format!(
@@ -79,10 +79,26 @@ pub fn waiting(node: &NodeStatus, config: &RunConfig, me: &PeerId, awaited: &[Pe
     }
 }
 
-fn waiting_for_validators(awaited: &[PeerId], dir: &Path) -> String {
+fn waiting_for_validators(
+    node: &NodeStatus,
+    config: &RunConfig,
+    me: &PeerId,
+    awaited: &[PeerId],
+    dir: &Path,
+) -> String {
+    let names = all_in_words(awaited, dir);
+    let hears_nobody = node.alive.iter().all(|id| id == me);
+    if hears_nobody && node.chain.is_trained(config) {
+        return format!(
+            "Training is complete, and nobody answers, so the run has probably ended without this peer. No point is lost. For its final points and the model, keep this peer running, and ask a validator to start its own again (murmur join): {names}."
+        );
+    }
+    let ended = match hears_nobody {
+        true => " Nobody answers, so the run may also have ended.",
+        false => "",
+    };
     format!(
-        "The run waits for its validators: this peer does not hear {}. No point is lost. Keep this peer running, and ask them to start theirs (murmur join).",
-        all_in_words(awaited, dir)
+        "The run waits for its validators: this peer does not hear {names}.{ended} No point is lost. Keep this peer running, and ask them to start theirs (murmur join)."
     )
 }
 
@@ -102,9 +118,10 @@ pub fn idle_validator(chain: &ChainState, me: &PeerId) -> Option<&'static str> {
 }
 
 /// Names the validators without which a run cannot decide, if it has not ended.
-pub fn lacking_validators(node: &NodeStatus, config: &RunConfig, dir: &Path) -> Option<String> {
+pub fn lacking_validators(node: &NodeStatus, config: &RunConfig, me: &PeerId, dir: &Path) -> Option<String> {
     let awaited = node.chain.validators()?.awaited(|id| node.alive.contains(id));
-    (!awaited.is_empty() && !node.chain.has_ended(config)).then(|| waiting_for_validators(&awaited, dir))
+    (!awaited.is_empty() && !node.chain.has_ended(config))
+        .then(|| waiting_for_validators(node, config, me, &awaited, dir))
 }
 
 /// Says that this peer cannot fetch the data of the current model, and what its user can do.

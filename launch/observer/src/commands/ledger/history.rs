@@ -89,6 +89,12 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_eviction_does_not_blame_missing_work_alone() {
+        let told = Line(&Posting::new(Round(9), Cause::Evicted, 0, 0)).to_string();
+        assert!(told.contains("entry test"), "{told}");
+    }
+
+    #[test]
     fn a_hundred_rounds_are_told_in_a_few_lines() {
         let gone = Cause::Unchecked {
             was_away: true,

@@ -1,0 +1,150 @@
+//! Real peers: an invitation seats validators, and the run outlives its founder and its end.
+
+use std::cell::Cell;
+use std::path::Path;
+
+use coordinatorless::store::Store;
+use observer::events::Status;
+use serde_json::Value;
+
+use crate::common::{
+    ends_within, events, json, leave, murmur, refused, run_file, said, status_says, stderr, until, up, wait,
+};
+
+const RUN: &str = "
+max_inner_steps = 4
+[timing]
+train_secs = 2.0
+[rewards]
+flops_per_token = 1000000";
+const POSTED: &str = "Others can join with: murmur join murmur2";
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+fn report(home: &Path, line: &str) -> Value {
+    let output = murmur(home, &words(&format!("{line} --json")));
+    assert!(output.status.success(), "{line}: {}", stderr(&output));
+    json(&output)
+}
+
+/// Waits for a line of the peer that contains `start`, and returns the rest of it.
+fn says(home: &Path, name: &str, start: &str) -> String {
+    let rest = || Some(said(home, name).split_once(start)?.1.split_once('\n')?.0.to_owned());
+    until(home, start, 90, || rest().is_some());
+    rest().unwrap()
+}
+
+fn amend(home: &Path, set: &str, author: &str, voters: &[&str]) {
+    let id = report(home, &format!("propose --dir {author} --yes --reason test --set {set}"))["id"].clone();
+    let has = |name: &str, kind: &str| events(home, name, kind).iter().any(|event| event["id"] == id);
+    for name in voters {
+        until(home, "the amendment arrives", 60, || has(name, "amendment_opened"));
+        report(home, &format!("vote {} yes --dir {name}", id.as_str().unwrap()));
+    }
+    until(home, "the amendment passes", 90, || has(author, "amendment_passed"));
+}
+
+#[test]
+fn invited_owners_become_validators_replace_the_founder_and_serve_a_latecomer() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    run_file(home, "seated", RUN);
+    let a = up(
+        home,
+        "a",
+        &words("new run.toml --open --set plan.validators=3 --wait-for 3"),
+    );
+    let line = says(home, "a", "Each owner joins with: murmur ");
+    let local = "--dir b --relay none --bind 127.0.0.1:0 --device cpu --threads 1";
+    refused(home, &words(&format!("{line} {local}")), 2, &["--accept-duties"]);
+    refused(
+        home,
+        &words(&format!("{line} {local} --hours 22-7")),
+        2,
+        &["at all times"],
+    );
+    refused(home, &words("seat --dir a --yes"), 2, &["no present member"]);
+
+    let [mut b, mut c] = ["b", "c"].map(|name| {
+        let join = format!("{line} --accept-duties --name owner-{name}");
+        up(home, name, &words(&join))
+    });
+    let listed = says(home, "a", "All owners are here: ");
+    for name in ["b", "c"] {
+        let id = says(home, name, "its id, which is ");
+        let owner = format!("owner-{name} ({})", id.trim_end_matches('.'));
+        assert!(listed.contains(&owner), "{listed}");
+        assert!(said(home, name).contains("audits"));
+    }
+    refused(home, &words("seat --dir a"), 2, &["2 of 2 owners", "--yes"]);
+    assert!(status_says(home, "a", &["Do not post the ticket"]));
+    assert!(!said(home, "a").contains(POSTED) && events(home, "a", "amendment_opened").is_empty());
+
+    report(home, "seat --dir a --yes");
+    says(home, "a", POSTED);
+    says(home, "a", "may be posted in public");
+    says(home, "b", "This peer is a validator now");
+    assert!(!Store::open_read_only(&home.join("b")).unwrap().prunes().unwrap());
+    refused(home, &words("seat --dir a --yes"), 2, &["awaits no owners"]);
+
+    amend(home, "validators=owner-b,owner-c", "a", &["b", "c"]);
+    until(home, "b knows the new list", 60, || {
+        status_says(home, "b", &["all 2 validators"])
+    });
+    refused(home, &words("invite --owners 1 --dir a"), 2, &["only a validator"]);
+    let pass = report(home, "invite --dir b")["ticket"].clone();
+    let x = up(home, "x", &["join", pass.as_str().unwrap()]);
+    wait(home, "x", &["members>=4"]);
+    assert!(!said(home, "x").contains("entry test"), "{}", said(home, "x"));
+    drop(x);
+    leave(home, "a", a);
+
+    amend(home, "end_tokens=1", "b", &["c"]);
+    wait(home, "b", &["ended"]);
+    let end = report(home, "status --dir b")["ended"].clone();
+    assert!(
+        end["serves_until"].is_u64() && b.0.try_wait().unwrap().is_none(),
+        "{end}"
+    );
+
+    let round = || Status::read(&home.join("a")).unwrap().round;
+    let (shown, mut a) = (Cell::new(round()), up(home, "a", &["join"]));
+    until(home, "the latecomer has the end", 90, || {
+        assert!(shown.replace(round()) <= shown.get(), "the round has fallen back");
+        !events(home, "a", "run_ended").is_empty()
+    });
+    let late = report(home, "status --dir a")["ended"].clone();
+    assert!(late["points"].as_u64() > Some(0), "{late}");
+    assert_eq!(late["model_root"], end["model_root"]);
+    let _x = up(home, "x", &["join"]);
+    for (name, peer) in [("a", &mut a), ("b", &mut b), ("c", &mut c)] {
+        assert_eq!(ends_within(&mut peer.0, 90), Some(0), "{}", said(home, name));
+        assert_eq!(events(home, name, "run_ended").len(), 1);
+    }
+}
+
+#[test]
+fn an_amendment_takes_the_members_that_status_shows_in_the_first_round() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    run_file(
+        home,
+        "gathered",
+        "\nmax_inner_steps = 1000\n[timing]\ntrain_secs = 600.0",
+    );
+    let _a = up(
+        home,
+        "a",
+        &words("new run.toml --wait-for 2 --set training.batch_sequences=512"),
+    );
+    let ticket = says(home, "a", "Others can join with: murmur join ");
+    let _b = up(home, "b", &["join", &ticket, "--name", "bob"]);
+    until(home, "status lists the member", 90, || status_says(home, "a", &["bob"]));
+    let status = report(home, "status --dir b");
+    let id = &status["me"]["id"].as_str().unwrap()[..10];
+    let propose = format!("propose --dir a --reason test --set stewards={id} --set inviters=bob");
+    refused(home, &words(&propose), 2, &["stewards", "inviters", "add --yes"]);
+    assert_eq!(report(home, "status --dir a")["round"], 0);
+}
