@@ -94,11 +94,13 @@ fn invited_owners_become_validators_replace_the_founder_and_serve_a_latecomer() 
         status_says(home, "b", &["all 2 validators"])
     });
     refused(home, &words("invite --owners 1 --dir a"), 2, &["only a validator"]);
-    let pass = report(home, "invite --dir b")["ticket"].clone();
-    let x = up(home, "x", &["join", pass.as_str().unwrap()]);
-    wait(home, "x", &["members>=4"]);
-    assert!(!said(home, "x").contains("entry test"), "{}", said(home, "x"));
-    drop(x);
+    let invitation = report(home, "invite --owners 1 --dir b");
+    let x = up(home, "x", &["join", invitation["ticket"].as_str().unwrap()]);
+    says(home, "b", "All owners are here: ");
+    let pass = invitation["pass"].as_str().unwrap();
+    amend(home, &format!("barred={pass}"), "b", &["c"]);
+    refused(home, &words("seat --dir b --yes"), 2, &["no present member"]);
+    leave(home, "x", x);
     leave(home, "a", a);
 
     amend(home, "end_tokens=1", "b", &["c"]);
@@ -141,7 +143,10 @@ fn an_amendment_takes_the_members_that_status_shows_in_the_first_round() {
     );
     let ticket = says(home, "a", "Others can join with: murmur join ");
     let _b = up(home, "b", &["join", &ticket, "--name", "bob"]);
-    until(home, "status lists the member", 90, || status_says(home, "a", &["bob"]));
+    wait(home, "a", &["members>=2"]);
+    until(home, "status lists the name", 90, || {
+        report(home, "status --dir a")["names"].to_string().contains("bob")
+    });
     let status = report(home, "status --dir b");
     let id = &status["me"]["id"].as_str().unwrap()[..10];
     let propose = format!("propose --dir a --reason test --set stewards={id} --set inviters=bob");

@@ -86,9 +86,12 @@ fn waiting_for_validators(
     awaited: &[PeerId],
     dir: &Path,
 ) -> String {
-    let names = all_in_words(awaited, dir);
     let hears_nobody = node.alive.iter().all(|id| id == me);
-    if hears_nobody && node.chain.is_trained(config) {
+    explain_silence(&all_in_words(awaited, dir), hears_nobody, node.chain.is_trained(config))
+}
+
+fn explain_silence(names: &str, hears_nobody: bool, is_trained: bool) -> String {
+    if hears_nobody && is_trained {
         return format!(
             "Training is complete, and nobody answers, so the run has probably ended without this peer. No point is lost. For its final points and the model, keep this peer running, and ask a validator to start its own again (murmur join): {names}."
         );
@@ -165,4 +168,16 @@ pub fn absent_in_pause(node: &NodeStatus, config: &RunConfig, dir: &Path) -> Opt
         false => "",
     };
     (absent.weight > 0).then(|| format!("These members are absent: {}.{advice}", absent.in_words(dir)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_peer_that_hears_nobody_suspects_the_end() {
+        assert!(explain_silence("ada", true, true).contains("has probably ended"));
+        assert!(explain_silence("ada", true, false).contains("may also have ended"));
+        assert!(!explain_silence("ada", false, true).contains("ended"));
+    }
 }
