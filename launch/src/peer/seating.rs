@@ -115,7 +115,9 @@ impl Host {
     /// Prints the line for the owners. A restart prints the same pass, with this peer's present address.
     fn invite(&mut self, mut owners: Owners, chain: &ChainState, config: &RunConfig, ticket: &str) -> Result<()> {
         let ticket: Ticket = ticket.parse()?;
-        let missing = (owners.awaited(chain)).saturating_sub(owners.candidates(chain, config).len());
+        let missing = owners
+            .awaited(chain)
+            .saturating_sub(owners.candidates(chain, config).len());
         let invitation = match owners.newest() {
             Some(invitation) => invitation,
             None => {

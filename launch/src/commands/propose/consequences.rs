@@ -315,9 +315,10 @@ impl Change<'_> {
             [&new.stewards[..], &new.inviters, &new.barred].concat(),
             known_ids(self.old, Some(self.chain)),
         );
+        let inviting = [&new.inviters[..], &new.validators].concat();
         for (ids, except, what) in [
             (&old.stewards, &new.stewards, "so these keys are no longer stewards"),
-            (&old.inviters, &new.inviters, "so these keys can no longer invite"),
+            (&old.inviters, &inviting, "so these keys can no longer invite"),
             (
                 &old.barred,
                 &new.barred,

@@ -54,7 +54,9 @@ impl Nomination {
 
 /// Whether an amendment adds `member` to the validators, and changes nothing but their list.
 fn only_seats(amendment: &Amendment, chain: &ChainState, member: &PeerId) -> bool {
-    let is_nominee = (chain.validators()).is_some_and(|all| all.nominees(amendment).contains(member));
+    let is_nominee = chain
+        .validators()
+        .is_some_and(|all| all.nominees(amendment).contains(member));
     is_nominee && amendment.set.len() == 1 && amendment.restore.is_none()
 }
 
