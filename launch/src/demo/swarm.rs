@@ -25,8 +25,7 @@ use crate::model::source;
 use crate::run_file::{DEMO_RUN, RunPlan, Text};
 
 /// These variables describe the user's own peer, and would spoil the demo.
-const IGNORED_VARIABLES: &str =
-    "DIR DEVICE THREADS BIND RELAY DHT ARCHIVE NAME PUBLIC_ADDRESS FOLLOW NO_TRAINING SPARE_DISK HOURS MAX_TRAFFIC";
+const IGNORED_VARIABLES: &str = "DIR DEVICE THREADS BIND RELAY DHT ARCHIVE NAME PUBLIC_ADDRESS FOLLOW NO_TRAINING SPARE_DISK HOURS MAX_TRAFFIC SERVE_FOR";
 
 /// Options for the peers of the demo.
 #[derive(Debug, Clone, Args)]

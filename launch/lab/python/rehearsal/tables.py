@@ -13,8 +13,8 @@ SETTINGS_PAGE = Path(__file__).resolve().parents[3] / "docs/src/settings.md"
 
 # The reasons why options are not drawn.
 FIXED_OPTIONS = {
-    "The story decides it.": "--private --open --wait-for --steward --no-training --set --name",
-    "The rehearsal needs its own value.": "--dir --log --bind --relay --device --threads",
+    "The story decides it.": "--private --open --wait-for --steward --no-training --set --name --validator --accept-duties",
+    "The rehearsal needs its own value.": "--dir --log --bind --relay --device --threads --serve-for",
     "The hosts have no internet, and no router.": "--dht --mirror --public-address",
     "It needs another run, a copied directory or a cluster.": "--continue --accept-contested --new-key --meet",
     "It risks the work, and is only for members that are gone for good.": "--go-on-alone",
