@@ -1,6 +1,8 @@
 //! The names that members give themselves, and the file `names.json` in which a peer keeps them.
 //!
 //! A name is no part of the agreed state, and two members may have the same one. So it is only shown beside an id.
+//!
+//! A member signs the offers of money that it announces together with its name. Its user lists them in `announced.json`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,6 +13,7 @@ use icu_properties::props::{BidiClass, DefaultIgnorableCodePoint, GeneralCategor
 use icu_properties::{CodePointMapData, CodePointSetData};
 use serde::{Deserialize, Serialize};
 
+use crate::types::offers::{AnnouncedOffer, MAX_OFFERS};
 use crate::types::{Hash, PeerId};
 
 /// Longest name, in characters.
@@ -20,6 +23,7 @@ const MAX_MARKS: usize = 4;
 /// Symbols that fonts draw as nothing: the empty Braille pattern, the object replacement character, the null notehead.
 const BLANKS: [char; 3] = ['\u{2800}', '\u{fffc}', '\u{1d159}'];
 const FILE: &str = "names.json";
+const OWN_OFFERS: &str = "announced.json";
 
 /// One line of visible text. The empty name stands for none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,6 +113,8 @@ pub(crate) struct SignedName {
     pub version: u64,
     /// The two halves of the signature, with which a peer passes the name on.
     pub signature: [Hash; 2],
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub offers: Vec<AnnouncedOffer>,
 }
 
 /// The names that a peer has heard.
@@ -136,6 +142,28 @@ impl Names {
         let named = self.0.keys().filter_map(|id| Some((*id, self.get(id)?.clone())));
         named.collect()
     }
+
+    /// Returns the offers that members have announced while they could propose amendments.
+    pub fn offers(&self) -> impl Iterator<Item = &AnnouncedOffer> {
+        self.0.values().flat_map(|signed| &signed.offers)
+    }
+}
+
+/// Reads the offers that a peer's user has made or announced, oldest first. A missing or damaged file has none.
+pub fn own_offers(dir: &Path) -> Vec<AnnouncedOffer> {
+    serde_json::from_slice(&fs::read(dir.join(OWN_OFFERS)).unwrap_or_default()).unwrap_or_default()
+}
+
+/// Adds an offer to [`own_offers`], in place of an entry for the same contract. The newest [`MAX_OFFERS`] stay.
+///
+/// # Errors
+/// The disk fails.
+pub fn add_own_offer(dir: &Path, offer: AnnouncedOffer) -> io::Result<()> {
+    let mut offers = own_offers(dir);
+    offers.retain(|other| !other.has_contract_of(&offer));
+    offers.push(offer);
+    let newest = &offers[offers.len().saturating_sub(MAX_OFFERS)..];
+    murmur_files::write(&dir.join(OWN_OFFERS), &serde_json::to_vec(newest)?)
 }
 
 #[cfg(test)]

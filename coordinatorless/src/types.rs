@@ -6,6 +6,7 @@
 //! Numbers such as R4 name rules of the protocol. The table in [`crate::protocol`] lists them.
 
 pub mod admission;
+pub mod offers;
 mod record;
 pub mod steering;
 pub mod sums;
@@ -267,13 +268,14 @@ pub struct StatementSignature {
     pub signature: EvmSignature,
 }
 
-/// The name that a member has given itself.
+/// The name that a member has given itself, and the offers of money that it announces.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct NameClaim {
     pub run: RunId,
     /// A name replaces one with a lower version.
     pub version: u64,
     pub name: String,
+    pub offers: Vec<offers::AnnouncedOffer>,
 }
 
 /// Asks a voter for the proposal of this slot and record (R10).

@@ -548,7 +548,7 @@ impl Driver {
             return Err(NodeError::KeyInUse);
         }
         match heard {
-            Some(Heard::Name(message, version, text)) => self.naming.hear(self.state.chain(), &message, version, &text),
+            Some(Heard::Name(message)) => self.naming.hear(self.state.chain(), &self.context.config.run, &message),
             Some(Heard::Joiner(message, join, is_direct)) => self.hear_joiner(&message, join, is_direct),
             None => {}
         }

@@ -59,8 +59,8 @@ pub(crate) enum TestResult {
 
 /// A message that concerns the driver itself.
 pub(crate) enum Heard {
-    /// A name, after its version.
-    Name(Arc<Signed>, u64, String),
+    /// A message with a name.
+    Name(Arc<Signed>),
     /// A request to join, and whether its signer has delivered it.
     Joiner(Arc<Signed>, Join, bool),
 }

@@ -295,6 +295,7 @@ fn small_body((join, hash, peer, signature, kind): (Join, Hash, PeerId, Signatur
             run,
             version: slot.round.0,
             name: join.payout_address,
+            offers: vec![crate::types::offers::AnnouncedOffer::default()],
         }),
         4 => Body::Request(ProposalRequest { slot, record: hash }),
         5 => Body::Sum(Sum {

@@ -140,6 +140,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "health",
             "rest",
             "about",
+            "pay",
             "place",
             "validators",
             "standing",

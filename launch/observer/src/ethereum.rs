@@ -16,6 +16,6 @@ mod transaction;
 pub use account::{Account, Prepared, Receipt};
 pub use account_file::AccountFile;
 pub use hexadecimal::{from_hex, hex};
-pub use money::{Chain, Token};
+pub use money::{Chain, Token, cost};
 pub use node::Node;
 pub use provider::Refusal;

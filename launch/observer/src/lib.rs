@@ -18,7 +18,7 @@
 //! - [`carried`]: the points that a successor run carries over.
 //! - [`successor`]: the state in which a run hands over to a successor.
 //! - [`health`]: whether a peer works as it should, and what to do if not.
-//! - `about`: what its run trains, and what a member needs.
+//! - `about`: what its run trains, and what a member needs. [`pay`]: the offers of money that it knows.
 //! - [`amendments`]: the amendments of its run. `repairs`: those of self-repair.
 //! - [`end`]: the end of its run. `outlook`: the way there.
 //! - `rest`: the times in which it does not work. `allowance`: the hours and the traffic that its owner allows.
@@ -56,6 +56,7 @@ pub mod outbox;
 pub mod outlook;
 pub mod output;
 pub mod passes;
+pub mod pay;
 pub mod peer_dir;
 mod peer_view;
 pub mod phase;

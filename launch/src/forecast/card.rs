@@ -6,6 +6,7 @@
 
 use std::str::FromStr;
 
+use coordinatorless::config::RunConfig;
 use observer::output::Bytes;
 use serde::Serialize;
 use tch::Device;
@@ -149,6 +150,17 @@ impl Card {
             self.in_words(),
             slow / fast
         )
+    }
+
+    /// Estimates the points for an hour of training, with no more steps than a round gives one member. `None` if the card needs
+    /// offload.
+    pub fn points_per_hour(self, work: &Workload, config: &RunConfig) -> Option<u64> {
+        let tokens = config.to_typed().mix.batch_sequences() * u64::from(config.data.seq_len);
+        let allowed = config.membership.max_quota as f64 / config.rewards.nominal_round_secs as f64;
+        let steps = 3600.0 * allowed.min(1.0 / self.pace(work).step_secs(tokens));
+        // A point is a billion operations.
+        let points = steps * tokens as f64 * config.rewards.flops_per_token as f64 / 1e9;
+        self.trains_whole(work).then_some(points as u64)
     }
 
     /// Estimates the time of a step. It leaves out the time for streaming a model that the card cannot hold.

@@ -43,6 +43,8 @@ impl Driver {
         self.keep_connections();
         let alive = self.state.alive(self.now()).into_iter().collect();
         let linked = self.state.tips().filter(|(id, _)| self.context.members.contains(id));
+        let run = self.state.chain().view(&self.context.config.run);
+        self.naming.renew_offers(run, &self.context.keys);
         self.naming.tick(&self.context.net, self.state.chain(), &alive, linked);
         let me = self.state.chain().member(&self.context.keys.id());
         let is_banned = me.is_some_and(|me| me.status == MemberStatus::Banned);

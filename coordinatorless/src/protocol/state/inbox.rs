@@ -34,9 +34,7 @@ impl State {
                 .pass_up(Heard::Joiner(signed.clone(), join.clone(), from == signer));
         }
         match &signed.body {
-            Body::Name(claim) => self
-                .out
-                .pass_up(Heard::Name(signed.clone(), claim.version, claim.name.clone())),
+            Body::Name(_) => self.out.pass_up(Heard::Name(signed.clone())),
             _ if signer == self.ctx.me() => self.on_own_message(signed),
             _ if slot.run != self.ctx.chain.agreed.run => {
                 self.out.reject(signer, signed.body.name(), "for another run")

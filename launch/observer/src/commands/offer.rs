@@ -17,9 +17,8 @@ use self::once::{Offer, approval};
 use self::ticket::TicketArgs;
 use super::invite::last_state;
 use super::payout::accepted::{AllSeries, Signed, ledger_at_statement};
-use super::payout::contract::cost;
 use super::payout::sending::{Call, Outcome, SendArgs, announce, report, with_advice};
-use crate::ethereum::{Account, Chain, Node, Token, abi, hex};
+use crate::ethereum::{Account, Chain, Node, Token, abi, cost, hex};
 use crate::output::{thousands, usage};
 use crate::peer_dir::{DirArg, PeerDir};
 

@@ -20,8 +20,8 @@ use coordinatorless::types::RunId;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::payout::accepted::AllSeries;
-use super::payout::contract::{Contract, cost};
-use crate::ethereum::{Node, Refusal, abi};
+use super::payout::contract::Contract;
+use crate::ethereum::{Node, Refusal, abi, cost};
 use crate::events::Status;
 use crate::folders::data_home;
 use crate::mounts::is_lost_with_container;

@@ -7,6 +7,7 @@ use alloy_sol_types::SolCall;
 use anyhow::{Context, Result};
 use coordinatorless::evm::Address;
 use coordinatorless::notice::printable;
+use coordinatorless::types::offers::{AnnouncedOffer, MAX_SYMBOL};
 use serde_json::json;
 
 use super::abi::{allowanceCall, balanceOfCall, decimalsCall, symbolCall};
@@ -73,8 +74,9 @@ impl fmt::Display for Chain {
 /// A token (ERC-20). Its creator chooses the symbol, so only the address identifies it.
 pub struct Token {
     pub address: Address,
-    symbol: String,
-    decimals: Option<u8>,
+    /// As the token's creator has written it.
+    pub symbol: String,
+    pub decimals: Option<u8>,
 }
 
 impl Token {
@@ -88,20 +90,39 @@ impl Token {
             answer => answer,
         };
         let symbol = symbolCall::abi_decode_returns_validate(&optional(symbolCall {}.abi_encode())?).ok();
-        let symbol = symbol.filter(|symbol| (1..=16).contains(&symbol.len()));
+        let symbol = symbol.filter(|symbol| (1..=MAX_SYMBOL).contains(&symbol.len()));
         let decimals = decimalsCall::abi_decode_returns_validate(&optional(decimalsCall {}.abi_encode())?).ok();
         Ok(Self {
             address,
-            symbol: printable(symbol.as_deref().unwrap_or("tokens")),
+            symbol: symbol.unwrap_or_else(|| "tokens".to_owned()),
             decimals,
         })
     }
 
+    /// Returns the token of an offer, as the offer's announcement describes it.
+    pub fn of(offer: &AnnouncedOffer) -> Self {
+        Self {
+            address: offer.token,
+            symbol: offer.symbol.clone(),
+            decimals: offer.decimals,
+        }
+    }
+
+    /// Writes a contract's price exactly, such as `0.002 USDT for a million points`.
+    pub fn price(&self, price: u128) -> String {
+        format!("{} for a million points", self.shifted(price, 6))
+    }
+
     /// Writes an amount of the token's smallest unit in whole tokens, such as `1,250.5 USDT`.
     pub fn amount(&self, units: u128) -> String {
-        match self.decimals {
-            Some(decimals) => format!("{} {}", whole(units, decimals), self.symbol),
-            None => format!("{} of the token's smallest unit", thousands(units)),
+        self.shifted(units, 0)
+    }
+
+    /// Writes an amount that is divided by 10^`places`.
+    fn shifted(&self, units: u128, places: u16) -> String {
+        match self.decimals.map(u16::from) {
+            Some(decimals) => format!("{} {}", whole(units, decimals + places), printable(&self.symbol)),
+            None => format!("{} of the token's smallest unit", whole(units, places)),
         }
     }
 
@@ -127,8 +148,17 @@ impl Token {
     }
 }
 
+/// A contract's price is for so many points.
+pub const PRICED_POINTS: u128 = 1_000_000_000_000;
+
+/// Returns what points cost at a price for 10^12 of them, rounded down as contracts do. Saturates.
+pub fn cost(points: u128, price: u128) -> u128 {
+    let fraction = points.saturating_mul(price % PRICED_POINTS) / PRICED_POINTS;
+    points.saturating_mul(price / PRICED_POINTS).saturating_add(fraction)
+}
+
 /// Writes `units / 10^decimals` exactly.
-fn whole(units: u128, decimals: u8) -> String {
+fn whole(units: u128, decimals: u16) -> String {
     let one = 10_u128.checked_pow(decimals.into());
     let (whole, rest) = one.map_or((0, units), |one| (units / one, units % one));
     match rest {

@@ -13,6 +13,7 @@ use trainer::graph::Graph;
 use trainer::placement::Placement;
 
 use crate::device::GPU_RESERVE;
+use crate::forecast::card::Card;
 use crate::model::captured::{on_gpu, param_count};
 use crate::model::start_model::workload_of;
 use crate::peer::resources::capacity::disk_for;
@@ -55,6 +56,7 @@ pub(super) fn write(dir: &PeerDir, config: &RunConfig, graph: Option<&Arc<Graph>
         upload_mbit: config
             .value("training.scale.line_mbit")
             .and_then(|mbit| mbit.as_float()),
+        usual_points_per_hour: Card::USUAL.points_per_hour(&workload_of(config, graph)?, config),
     };
     about.write(dir.path())
 }

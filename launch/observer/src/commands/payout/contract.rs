@@ -13,7 +13,7 @@ use coordinatorless::evm::{Address, EvmSignature, Word};
 use coordinatorless::types::{Hash, PeerId, Round, RunId};
 
 use super::accepted::Signed;
-use crate::ethereum::{Node, Token, abi};
+use crate::ethereum::{Node, Token, abi, cost};
 use crate::output::usage;
 use crate::peer_dir::{DirArg, PeerDir};
 
@@ -44,13 +44,6 @@ impl ContractArgs {
             dir.checked_config()?.id(),
         )
     }
-}
-
-/// Returns what points cost at a price for 10^12 of them, rounded down as contracts do. Saturates.
-pub fn cost(points: u128, price: u128) -> u128 {
-    const UNIT: u128 = 1_000_000_000_000;
-    let fraction = points.saturating_mul(price % UNIT) / UNIT;
-    points.saturating_mul(price / UNIT).saturating_add(fraction)
 }
 
 /// The money of a sponsor's contract. Amounts are in the token's smallest unit.
