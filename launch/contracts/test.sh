@@ -15,6 +15,12 @@ fi
 "$forge" fmt --check
 # If `forge test` itself compiles only some files, it does not see the structs of the others, and writes their fields in random order.
 "$forge" build
+# `murmur offer` carries the compiled contract.
+"$forge" inspect src/Offers.sol:Offers bytecode | node -e 'process.stdout.write(Buffer.from(fs.readFileSync(0, "utf8").trim().slice(2), "hex"))' >offers.bin
+cmp "$source/../observer/src/ethereum/offers.bin" offers.bin || {
+  echo "The code of Offers has changed, which gives it a new address on every chain. If that is intended: cp $work/offers.bin $source/../observer/src/ethereum/" >&2
+  exit 1
+}
 rm test/statement.json # Example.t.sol writes it again
 "$forge" test -vv | tee results.txt
 node test/roots.js

@@ -81,11 +81,11 @@ pub enum Command {
     #[command(after_help = "Example:\n  murmur payout --dir ~/murmur\n  murmur payout --csv > payout.csv")]
     Payout(payout::PayoutArgs),
     #[command(
-        after_help = "Example:\n  murmur work --offers 0x5FbDB2315678afecb367f032d93F642f64180aa3 --token 0xe7f1725E7734CE288F8367e1Bb143E90bb3F0512 --rpc http://127.0.0.1:8545 -- --max-upload 5M"
+        after_help = "Example:\n  murmur work --token 0xe7f1725E7734CE288F8367e1Bb143E90bb3F0512 --rpc http://127.0.0.1:8545 -- --max-upload 5M"
     )]
     Work(work::WorkArgs),
     #[command(
-        after_help = "Example:\n  murmur offer --offers 0x5FbDB2315678afecb367f032d93F642f64180aa3 --token 0xe7f1725E7734CE288F8367e1Bb143E90bb3F0512 --price 1000000 --amount 50000000 --sponsor 0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266"
+        after_help = "Example:\n  murmur offer --budget 50 --token 0xe7f1725E7734CE288F8367e1Bb143E90bb3F0512 --rpc http://127.0.0.1:8545 --send --key-file key"
     )]
     Offer(offer::OfferArgs),
     #[command(

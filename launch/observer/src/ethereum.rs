@@ -5,6 +5,8 @@
 pub mod abi;
 mod account;
 mod account_file;
+mod coins;
+mod deployment;
 mod directory;
 mod fees;
 mod hexadecimal;
@@ -15,7 +17,9 @@ mod transaction;
 
 pub use account::{Account, Prepared, Receipt};
 pub use account_file::AccountFile;
+pub use coins::Coins;
+pub use deployment::{Deployment, standard_offers};
 pub use hexadecimal::{from_hex, hex};
-pub use money::{Chain, Token, cost};
+pub use money::{Chain, PRICED_POINTS, Token, cost};
 pub use node::Node;
 pub use provider::Refusal;

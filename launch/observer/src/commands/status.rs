@@ -11,6 +11,7 @@ use coordinatorless::names::Name;
 use coordinatorless::types::PeerId;
 use serde::Serialize;
 
+use super::payout::own::OwnMoney;
 use crate::amendments::Amendments;
 use crate::end::RunEnded;
 use crate::events::{Diagnosed, MemberStatus, Status, now};
@@ -66,6 +67,8 @@ struct Report {
     #[serde(skip_serializing_if = "Option::is_none")]
     outlook: Option<Outlook>,
     traffic: Totals,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    offers: Vec<OwnMoney>,
 }
 
 pub fn status(args: &StatusArgs) -> Result<()> {
@@ -79,6 +82,7 @@ pub fn status(args: &StatusArgs) -> Result<()> {
         in_period: peer.traffic.within(limit.period, now()),
         limit: limit.bytes,
     };
+    let offers = OwnMoney::read(&dir, status.me.id, status.me.points.into());
     if args.json {
         // Scripts read the last speed and members of a peer that has finished. `running` tells them that these are old.
         let mut shown = peer.written.filter(|_| !peer.is_live).unwrap_or_else(|| status.clone());
@@ -94,9 +98,11 @@ pub fn status(args: &StatusArgs) -> Result<()> {
             phase: peer.phase,
             outlook: peer.outlook,
             traffic: totals,
+            offers,
         });
     }
     print_status(&status, &peer);
+    offers.iter().for_each(OwnMoney::print);
     print_own(&status, peer.outlook.as_ref(), &totals);
     let names = NameColumn::new(&peer.names, status.members.iter().map(|member| member.id));
     status.members.iter().for_each(|member| print_member(member, &names));

@@ -21,7 +21,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::payout::accepted::AllSeries;
 use super::payout::contract::Contract;
-use crate::ethereum::{Node, Refusal, abi, cost};
+use crate::ethereum::{Node, Refusal, abi, cost, standard_offers};
 use crate::events::Status;
 use crate::folders::data_home;
 use crate::mounts::is_lost_with_container;
@@ -38,9 +38,9 @@ const STOPS_WITHIN: Duration = Duration::from_secs(90);
 
 #[derive(Debug, Args)]
 pub struct WorkArgs {
-    /// Address of the contract that lists all offers.
+    /// Address of the contract that lists all offers [default: the one that `murmur offer` uses].
     #[arg(long, value_name = "ADDRESS")]
-    offers: Address,
+    offers: Option<Address>,
     /// Address of the token in which you want to be paid.
     #[arg(long, value_name = "ADDRESS")]
     token: Address,
@@ -108,6 +108,8 @@ struct Job {
 
 struct Worker<'a> {
     args: &'a WorkArgs,
+    /// The contract that lists all offers.
+    directory: Address,
     /// All searches use this node, so that none sees an older block than the one before it.
     node: Arc<Node>,
     every: Duration,
@@ -140,6 +142,7 @@ pub fn run(args: &WorkArgs) -> Result<()> {
         .filter(|every| !every.is_zero());
     let mut worker = Worker {
         args,
+        directory: args.offers.unwrap_or_else(standard_offers),
         node: Arc::new(Node::new(&args.rpc)?),
         every: every.ok_or_else(|| usage(format!("--every {}: expected a number of hours above 0", args.every)))?,
         progress: Progress::new(false),
@@ -261,7 +264,7 @@ impl Worker<'_> {
 
     /// Reads all runs whose members get money in the wanted token, and that this machine may be able to join.
     fn offers(&self) -> Result<Vec<Offer>> {
-        let (node, directory) = (&self.node, self.args.offers);
+        let (node, directory) = (&self.node, self.directory);
         node.require_offers(directory)?;
         // A failed request fails the whole search. Otherwise the present run could look unpaid, and be left.
         let mut runs: BTreeMap<RunId, Vec<Address>> = BTreeMap::new();
@@ -287,7 +290,7 @@ impl Worker<'_> {
     /// Returns the newest ticket of a run that has not failed. A ticket works only while one of its peers does.
     fn ticket(&self, run: RunId, payouts: &[Address]) -> Result<Option<String>> {
         for payout in payouts.iter().rev() {
-            let ticket = self.node.ticket(self.args.offers, *payout)?;
+            let ticket = self.node.ticket(self.directory, *payout)?;
             // Sponsors can write any ticket.
             if ticket.parse::<Ticket>().is_ok_and(|ticket| ticket.run == run) && !self.failed.contains_key(&ticket) {
                 return Ok(Some(ticket));

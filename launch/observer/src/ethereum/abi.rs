@@ -52,6 +52,7 @@ sol! {
     function statePart(Statement next, Voter[] voters, bytes signatures);
     function claim(bytes32 member, address account, uint256 points, bytes32[] proof);
     function claimPart(bytes32 member, address account, uint256 points, bytes32[] proof);
+    function refund();
 
     // Stake.sol
     function memberOf(address operator) returns (bytes32);

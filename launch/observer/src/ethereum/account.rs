@@ -79,6 +79,12 @@ pub struct Prepared<'a> {
     gas: u128,
 }
 
+impl Prepared<'_> {
+    pub fn gas(&self) -> u128 {
+        self.gas
+    }
+}
+
 /// The note of a transaction that Murmur has signed.
 #[derive(Serialize, Deserialize)]
 struct Signed {

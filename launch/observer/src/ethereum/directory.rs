@@ -28,7 +28,7 @@ impl Node {
     pub fn require_offers(&self, offers: Address) -> Result<()> {
         ensure!(
             self.is_contract(offers)? && self.has_function::<offerCall>(offers)?,
-            "--offers {offers} is no contract `Offers` on the chain {}; check the address and --rpc",
+            "{offers} is no contract `Offers` on the chain {}; check --offers and --rpc",
             Chain::of(self)?
         );
         Ok(())

@@ -21,6 +21,9 @@ pub struct Entry {
     /// The number of contracts that `Offers` had created before the first transaction.
     pub earlier: usize,
     pub transactions: Vec<String>,
+    /// The offer's price. That of a budget changes as the run goes on, so a repeated command must take it from here.
+    #[serde(default)]
+    pub price: Option<u128>,
     /// The offer's contract, once the user has been told of it.
     pub contract: Option<Address>,
 }
@@ -91,7 +94,7 @@ impl Journal {
     }
 
     /// Stores a transaction of this command's offer. It is on the disk when this function returns.
-    pub fn add(&mut self, nonce: u128, earlier: usize, transaction: &str) -> Result<()> {
+    pub fn add(&mut self, nonce: u128, earlier: usize, price: u128, transaction: &str) -> Result<()> {
         let own = *self.own.get_or_insert(self.entries.len());
         if own == self.entries.len() {
             self.entries.push(Entry {
@@ -99,6 +102,7 @@ impl Journal {
                 nonce,
                 earlier,
                 transactions: Vec::new(),
+                price: Some(price),
                 contract: None,
             });
         }
@@ -118,13 +122,13 @@ impl Journal {
         self.write()
     }
 
-    /// Notes that the user has been told of the offer's contract.
-    pub fn close(mut self) -> Result<()> {
+    /// Notes that the user has been told of the offer's contract, and returns that contract.
+    pub fn close(mut self) -> Result<Option<Address>> {
         std::io::stdout().flush()?;
         if let Some(own) = self.own {
             self.entries[own].contract = self.made;
         }
-        self.write()
+        self.write().map(|()| self.made)
     }
 
     fn write(&self) -> Result<()> {

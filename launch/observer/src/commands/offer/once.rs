@@ -58,6 +58,17 @@ impl Offer {
         call.abi_encode()
     }
 
+    /// # Errors
+    /// The account's balance is below the offer's amount.
+    pub fn must_afford(&self, account: Address, balance: u128, token: &Token) -> Result<()> {
+        ensure!(
+            balance >= self.amount,
+            "the account {account} has only {}",
+            token.amount(balance)
+        );
+        Ok(())
+    }
+
     /// Takes the next step that the chain and the journal call for, until the offer's contract exists. Returns what
     /// became of the approval and of the offer.
     pub fn make(
@@ -97,11 +108,7 @@ impl Offer {
             {
                 continue;
             }
-            ensure!(
-                balance >= self.amount,
-                "the account {own} has only {}",
-                token.amount(balance)
-            );
+            self.must_afford(own, balance, token)?;
             if allowance < self.amount {
                 // USDT changes an allowance only from or to zero.
                 let data = approval(self.offers, if allowance == 0 { self.amount } else { 0 });
@@ -128,7 +135,7 @@ impl Offer {
             let prepared = account.prepare(self.offers, &data, nonce);
             let prepared = prepared.context("cannot offer the money")?;
             // The next step finds out what became of the transaction.
-            account.deliver(&prepared, |hash| journal.add(nonce, earlier, hash))?;
+            account.deliver(&prepared, |hash| journal.add(nonce, earlier, self.price(), hash))?;
         }
         bail!("the transactions failed or were replaced several times; another program may be using this account")
     }

@@ -7,8 +7,11 @@ use coordinatorless::types::Round;
 use serde_json::json;
 
 use super::accepted::{AllSeries, ledger_at_statement};
-use super::contract::ContractArgs;
+use super::contract::Contract;
 use super::keys::keys_in_words;
+use super::known::ContractArgs;
+use super::own::note_settled;
+use super::refund::date;
 use super::state::Update;
 use super::stated::behind;
 use crate::commands::ledger::{points, state_after};
@@ -33,12 +36,15 @@ fn print_keys(dir: &PeerDir, all: &AllSeries, hash: Word) {
 }
 
 pub fn run(args: &ContractArgs) -> Result<()> {
-    let dir = args.dir.find()?;
+    let dir = args.node.dir.find()?;
     let all = AllSeries::read(&dir)?;
-    let contract = args.open(&dir)?;
+    args.for_each(&dir, |contract| check(&dir, &all, &contract, args.node.json))
+}
+
+fn check(dir: &PeerDir, all: &AllSeries, contract: &Contract, json: bool) -> Result<()> {
     let (round, funds) = (contract.round(), contract.funds()?);
     if round > all.present.last_round.0.into() {
-        return Err(behind(&contract, all.present.last_round, round));
+        return Err(behind(contract, all.present.last_round, round));
     }
     let series = all.series_of(&contract.last);
     let (is_true, is_followed) = (series.is_some(), all.is_followed_from(&contract.last));
@@ -52,7 +58,7 @@ pub fn run(args: &ContractArgs) -> Result<()> {
             .iter()
             .find(|one| one.member == own)
             .map_or(0, |one| one.points),
-        None => match ledger_at_statement(&dir, Round(round as u64)) {
+        None => match ledger_at_statement(dir, Round(round as u64)) {
             Ok(ledger) => ledger.points_of(own),
             // A false contract may name an old round without a statement.
             Err(_) if !is_true => 0,
@@ -65,13 +71,16 @@ pub fn run(args: &ContractArgs) -> Result<()> {
         .covered
         .saturating_sub(funds.cost(all.present.all_points))
         .min(left);
-    let update = Update::plan(&contract, &funds, &all.statements())?;
+    let update = Update::plan(contract, &funds, &all.statements())?;
     let waiting = update.newest().map(|signed| signed.statement.round);
-    if args.json {
+    let refund_at = contract.refund_time()?;
+    note_settled(dir, contract);
+    if json {
         return print_json(&json!({
             "ledger_matches": is_true, "round": round as u64, "token": token, "price": price.to_string(), "unearned": left.to_string(),
             "own_points": points(earned), "own_settled": points(settled), "follows_run": is_followed, "for_new_work": free.to_string(),
             "part_matches": is_part_true, "waiting_round": waiting, "obstacle": update.obstacle,
+            "refund_at": u64::try_from(refund_at).unwrap_or(u64::MAX),
         }));
     }
     println!("run      {}", dir.run_config()?.name);
@@ -105,7 +114,7 @@ pub fn run(args: &ContractArgs) -> Result<()> {
             println!("         after its refund, the sponsor can pay for those with `murmur offer --since {round}`");
         }
     }
-    print_keys(&dir, &all, contract.last.voters);
+    print_keys(dir, all, contract.last.voters);
     match settled > earned {
         true => println!("paid     NOT TRUE: it says that you were paid for {settled} points, but you had {earned}"),
         false => println!(
@@ -115,7 +124,7 @@ pub fn run(args: &ContractArgs) -> Result<()> {
         ),
     }
     if let Some(waiting) = waiting {
-        let ledger = ledger_at_statement(&dir, waiting)?;
+        let ledger = ledger_at_statement(dir, waiting)?;
         println!(
             "waiting  statements up to round {waiting} wait for the contract, with {} of yours in all; `murmur payout claim` brings them, and pays you",
             count(ledger.points_of(own), "point")
@@ -125,13 +134,10 @@ pub fn run(args: &ContractArgs) -> Result<()> {
         println!("waiting  {obstacle}");
     }
     println!("token    {token}");
-    println!(
-        "price    {} for 1,000,000,000,000 points, in the token's smallest unit",
-        thousands(price)
-    );
+    println!("price    {}", funds.token.price(price));
     println!(
         "left     {} for points that the contract does not know yet",
-        thousands(left)
+        funds.token.amount(left)
     );
     if is_followed {
         println!(
@@ -139,6 +145,10 @@ pub fn run(args: &ContractArgs) -> Result<()> {
             funds.token.amount(free)
         );
     }
+    println!(
+        "refund   from {} on, `murmur payout refund` returns what is left to the sponsor; each new statement postpones that",
+        date(refund_at)
+    );
     println!(
         "This is what the contract says about itself. If you do not know who created it, compare its code with Murmur's."
     );

@@ -5,7 +5,9 @@ use clap::Args;
 use coordinatorless::chain::statements::{FinalPoints, points_tree};
 use coordinatorless::types::PeerId;
 
+use super::accepted::AllSeries;
 use super::contract::{Contract, Funds, claim_call, claim_part_call};
+use super::own::note_settled;
 use super::sending::{Call, announce};
 use super::state::{StateArgs, Update};
 use super::stated::stated_ledger;
@@ -27,12 +29,18 @@ pub struct ClaimArgs {
 }
 
 pub fn run(args: &ClaimArgs) -> Result<()> {
-    let (send, json) = (&args.state.send, args.state.contract.json);
-    let dir = args.state.contract.dir.find()?;
-    let (all, mut contract) = args.state.open(&dir)?;
+    args.state.for_each(|dir, all, mut contract| {
+        let claimed = claim(args, dir, all, &mut contract);
+        note_settled(dir, &contract);
+        claimed
+    })
+}
+
+fn claim(args: &ClaimArgs, dir: &PeerDir, all: &AllSeries, contract: &mut Contract) -> Result<()> {
+    let (send, json) = (&args.state.send, args.state.contract.node.json);
     let mut funds = contract.funds()?;
-    let update = Update::plan(&contract, &funds, &args.state.wanted(&all))?;
-    let mut calls = update.calls(&contract);
+    let update = Update::plan(contract, &funds, &args.state.wanted(all))?;
+    let mut calls = update.calls(contract);
     let leading = calls.len();
     if let Some(obstacle) = &update.obstacle {
         complain(obstacle);
@@ -43,11 +51,11 @@ pub fn run(args: &ClaimArgs) -> Result<()> {
             newest.statement.round
         ));
     }
-    update.apply(&mut contract, &mut funds);
+    update.apply(contract, &mut funds);
 
-    let [whole, part] = stated_points(&contract, &funds, &dir)?;
-    let members = named_members(args, &dir, [&whole, &part])?;
-    let (payments, amount) = claims(&contract, &funds, &members, [&whole, &part])?;
+    let [whole, part] = stated_points(contract, &funds, dir)?;
+    let members = named_members(args, dir, [&whole, &part])?;
+    let (payments, amount) = claims(contract, &funds, &members, [&whole, &part])?;
     let amount = format!(
         "{} from the contract, in {}",
         funds.token.amount(amount),
@@ -68,13 +76,13 @@ pub fn run(args: &ClaimArgs) -> Result<()> {
         );
         return Ok(());
     }
-    let sent = send.finish(contract.node(), &dir, &calls, leading, json);
+    let sent = send.finish(contract, dir, &calls, leading, json);
     if !send.is_wanted() || part.is_empty() {
         return sent;
     }
     // `claimPart` pays less than a share while advances for the last statement use up its limit.
     let advice = "a share was not paid in full; the contract holds back shares until other members' claims for its last statement are made, which --all does";
-    let is_short = claims(&contract, &funds, &members, [&[], &part]).map(|(left, _)| !left.is_empty());
+    let is_short = claims(contract, &funds, &members, [&[], &part]).map(|(left, _)| !left.is_empty());
     match (sent, is_short) {
         (Ok(()), Ok(true)) => bail!(advice),
         (sent, Ok(true)) => sent.context(advice),

@@ -7,7 +7,8 @@ use coordinatorless::chain::statements::signing_key;
 
 use super::check;
 use super::claim::{self, ClaimArgs};
-use super::contract::ContractArgs;
+use super::known::{self, AnnounceArgs, ContractArgs};
+use super::refund::{self, RefundArgs};
 use super::slash::{self, SlashArgs};
 use super::state::{self, StateArgs};
 use crate::ethereum::hex;
@@ -21,9 +22,7 @@ pub enum ContractCommand {
     )]
     State(StateArgs),
     /// Brings a sponsor's contract the newest statements, and lets it pay this peer, or other members.
-    #[command(
-        after_help = "Example:\n  murmur payout claim 0x5FbDB2315678afecb367f032d93F642f64180aa3 --rpc http://127.0.0.1:8545 --send --key-file key"
-    )]
+    #[command(after_help = "Example:\n  murmur payout claim --rpc http://127.0.0.1:8545 --send --key-file key")]
     Claim(ClaimArgs),
     /// Destroys the money that an operator has put at stake, if the run has convicted its member of false work.
     #[command(
@@ -39,6 +38,14 @@ pub enum ContractCommand {
         after_help = "Example:\n  murmur payout check 0x5FbDB2315678afecb367f032d93F642f64180aa3 --rpc http://127.0.0.1:8545"
     )]
     Check(ContractArgs),
+    /// Returns a contract's unearned money to its sponsor, four weeks after the contract's last statement.
+    #[command(after_help = "Example:\n  murmur payout refund --rpc http://127.0.0.1:8545 --send --key-file key")]
+    Refund(RefundArgs),
+    /// Tells the members of a contract, if this peer is a validator or a voter. `murmur offer` does that by itself.
+    #[command(
+        after_help = "Example:\n  murmur payout announce 0x5FbDB2315678afecb367f032d93F642f64180aa3 --rpc http://127.0.0.1:8545"
+    )]
+    Announce(AnnounceArgs),
 }
 
 pub fn run(command: &ContractCommand) -> Result<()> {
@@ -48,6 +55,8 @@ pub fn run(command: &ContractCommand) -> Result<()> {
         ContractCommand::Slash(args) => slash::run(args),
         ContractCommand::Key(dir) => key(&dir.find()?),
         ContractCommand::Check(args) => check::run(args),
+        ContractCommand::Refund(args) => refund::run(args),
+        ContractCommand::Announce(args) => known::announce(args),
     }
 }
 

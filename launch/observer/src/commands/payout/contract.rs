@@ -7,7 +7,6 @@ use alloy_primitives::aliases::U96;
 use alloy_primitives::{B256, Bytes, U256};
 use alloy_sol_types::{SolCall, SolValue};
 use anyhow::{Context, Result};
-use clap::Args;
 use coordinatorless::chain::statements::{FinalPoints, Statement};
 use coordinatorless::evm::{Address, EvmSignature, Word};
 use coordinatorless::types::{Hash, PeerId, Round, RunId};
@@ -15,36 +14,6 @@ use coordinatorless::types::{Hash, PeerId, Round, RunId};
 use super::accepted::Signed;
 use crate::ethereum::{Node, Token, abi, cost};
 use crate::output::usage;
-use crate::peer_dir::{DirArg, PeerDir};
-
-/// A contract on a chain.
-#[derive(Debug, Args)]
-pub struct ContractArgs {
-    /// Address of the contract.
-    contract: Address,
-    /// URL of a node of the contract's chain.
-    #[arg(long, value_name = "URL", env = "ETH_RPC_URL", hide_env_values = true)]
-    rpc: String,
-    #[command(flatten)]
-    pub dir: DirArg,
-    /// Print one JSON object.
-    #[arg(long)]
-    pub json: bool,
-}
-
-impl ContractArgs {
-    /// Reads the contract's state.
-    ///
-    /// # Errors
-    /// See [`Contract::open`].
-    pub fn open(&self, dir: &PeerDir) -> Result<Contract> {
-        Contract::open(
-            Arc::new(Node::new(&self.rpc)?),
-            self.contract,
-            dir.checked_config()?.id(),
-        )
-    }
-}
 
 /// The money of a sponsor's contract. Amounts are in the token's smallest unit.
 pub struct Funds {
@@ -71,6 +40,8 @@ pub struct Contract {
     pub address: Address,
     /// The last statement that the contract knows.
     pub last: Statement,
+    /// False if the address is from an announcement, so that the user has not chosen the contract.
+    pub is_named: bool,
 }
 
 impl Contract {
@@ -96,7 +67,12 @@ impl Contract {
                 "{address} is no payout contract of this version of Murmur"
             )));
         };
-        Ok(Self { node, address, last })
+        Ok(Self {
+            node,
+            address,
+            last,
+            is_named: true,
+        })
     }
 
     pub fn node(&self) -> &Node {
@@ -148,6 +124,12 @@ impl Contract {
     /// The money that is left for points in later statements.
     pub fn unearned(&self) -> Result<u128> {
         self.ask(&abi::unearnedCall {})
+    }
+
+    /// The time from which the unearned money can go back to the sponsor, in seconds since 1970.
+    pub fn refund_time(&self) -> Result<u128> {
+        let wait = self.ask(&abi::PATIENCECall {})?.saturating_mul(4);
+        Ok(self.ask(&abi::lastTimeCall {})?.saturating_add(wait))
     }
 
     pub fn token(&self) -> Result<Address> {

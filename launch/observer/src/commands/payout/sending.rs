@@ -10,6 +10,7 @@ use coordinatorless::evm::{Address, EvmKey};
 use coordinatorless::types::Hash;
 use serde_json::json;
 
+use super::contract::Contract;
 use crate::ethereum::abi::Known::{AlreadySettled, AlreadySlashed, NotNewer, NothingDue, PartOpen};
 use crate::ethereum::{Account, Chain, Node, Receipt, Refusal, Token, hex};
 use crate::output::{count, describe, print_json, thousands, usage};
@@ -25,6 +26,10 @@ const DONE: [[u8; 4]; 4] = [
     NothingDue::SELECTOR,
     AlreadySlashed::SELECTOR,
 ];
+/// The most gas for a call of a contract that the user has not named, and what each byte of the call adds. Murmur's contracts
+/// need a small part of this, but a false contract or token could use up the account's money for fees.
+const UNNAMED_GAS: u128 = 1_000_000;
+const UNNAMED_GAS_PER_BYTE: u128 = 200;
 /// Advice after an error that leaves open whether a transaction will run.
 const REPEAT: &str = "the same command is safe to run again: it sends nothing twice";
 
@@ -71,8 +76,8 @@ impl SendArgs {
 
     /// Sends the calls one after the other, or prints them. Later calls depend on the first `leading` ones, so a failure
     /// of one of these stops the command. The others are independent, such as payments to several members: it sends all
-    /// of them, and reports the failures at the end. `node` is the one that the calls were planned with, so no read goes
-    /// back in time.
+    /// of them, and reports the failures at the end. `contract` is the one that the calls were planned with, so no read of
+    /// its node goes back in time.
     ///
     /// A call whose transaction is lost is sent again, so its contract must refuse to do it twice. `Payout` and `Stake`
     /// do: they store the last statement, each member's paid points, and each slashing. For the same reason, a command
@@ -80,10 +85,11 @@ impl SendArgs {
     ///
     /// # Errors
     /// The key file is missing or invalid (exit code 2), or the chain refuses a call.
-    pub fn finish(&self, node: &Node, dir: &PeerDir, calls: &[Call], leading: usize, json: bool) -> Result<()> {
+    pub fn finish(&self, contract: &Contract, dir: &PeerDir, calls: &[Call], leading: usize, json: bool) -> Result<()> {
         let outcomes = match self.key()? {
             Some(key) if !calls.is_empty() => {
-                send_all(&mut Account::open(node, &key, dir)?, calls, leading).map_err(with_advice)?
+                let mut account = Account::open(contract.node(), &key, dir)?;
+                send_all(&mut account, calls, leading, contract.is_named).map_err(with_advice)?
             }
             _ => calls.iter().map(|_| Outcome::Printed).collect(),
         };
@@ -136,12 +142,12 @@ pub(crate) fn announce(
 }
 
 /// Sends calls until each is in a confirmed block, needless, or has failed.
-fn send_all(account: &mut Account, calls: &[Call], leading: usize) -> Result<Vec<Outcome>> {
+fn send_all(account: &mut Account, calls: &[Call], leading: usize, is_named: bool) -> Result<Vec<Outcome>> {
     let mut outcomes: Vec<Option<Outcome>> = calls.iter().map(|_| None).collect();
     for _ in 0..PASSES {
         for (at, (call, outcome)) in calls.iter().zip(&mut outcomes).enumerate() {
             if outcome.is_none() {
-                *outcome = send_one(account, call).with_context(|| call.what.clone())?;
+                *outcome = send_one(account, call, is_named).with_context(|| call.what.clone())?;
             }
             if at < leading && matches!(outcome, None | Some(Outcome::Failed(_))) {
                 break;
@@ -174,7 +180,7 @@ fn send_all(account: &mut Account, calls: &[Call], leading: usize) -> Result<Vec
 }
 
 /// Sends a call unless the contract would refuse it. Returns `None` if the call must be tried again.
-fn send_one(account: &mut Account, call: &Call) -> Result<Option<Outcome>> {
+fn send_one(account: &mut Account, call: &Call, is_named: bool) -> Result<Option<Outcome>> {
     let prepared = match account.prepare(call.to, &call.data, account.next_nonce()?) {
         Ok(prepared) => prepared,
         Err(error) => {
@@ -190,6 +196,13 @@ fn send_one(account: &mut Account, call: &Call) -> Result<Option<Outcome>> {
             };
         }
     };
+    if !is_named && prepared.gas() > UNNAMED_GAS + UNNAMED_GAS_PER_BYTE * call.data.len() as u128 {
+        return Ok(Some(Outcome::Failed(anyhow!(
+            "it was not sent, because it needs {} gas, far more than usual. If you trust the contract and its token, name its address, {}",
+            thousands(prepared.gas()),
+            call.to
+        ))));
+    }
     Ok(account.deliver(&prepared, |_| Ok(()))?.map(Outcome::Sent))
 }
 

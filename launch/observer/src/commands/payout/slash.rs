@@ -7,7 +7,8 @@ use coordinatorless::evm::{Address, Word};
 use coordinatorless::types::{PeerId, Round};
 
 use super::accepted::StatedLedger;
-use super::contract::{ContractArgs, slash_call};
+use super::contract::slash_call;
+use super::known::NodeArgs;
 use super::sending::{Call, SendArgs, announce};
 use super::stated::stated_ledger;
 use crate::commands::ledger::balances_after;
@@ -16,17 +17,19 @@ use crate::output::usage;
 
 #[derive(Debug, Args)]
 pub struct SlashArgs {
-    #[command(flatten)]
-    contract: ContractArgs,
+    /// Address of the contract.
+    contract: Address,
     /// Address of the operator.
     operator: Address,
+    #[command(flatten)]
+    node: NodeArgs,
     #[command(flatten)]
     send: SendArgs,
 }
 
 pub fn run(args: &SlashArgs) -> Result<()> {
-    let dir = args.contract.dir.find()?;
-    let (contract, operator) = (args.contract.open(&dir)?, args.operator);
+    let dir = args.node.dir.find()?;
+    let (contract, operator) = (args.node.open(&dir, args.contract)?, args.operator);
     let address = contract.address;
     let Some(member) = contract.member_of(operator)? else {
         return Err(usage(format!(
@@ -62,8 +65,7 @@ pub fn run(args: &SlashArgs) -> Result<()> {
     }];
     let amount = format!("all that {operator} has put at stake is destroyed");
     announce(contract.node(), None, &amount, &calls, None)?;
-    args.send
-        .finish(contract.node(), &dir, &calls, calls.len(), args.contract.json)
+    args.send.finish(&contract, &dir, &calls, calls.len(), args.node.json)
 }
 
 /// Returns the round in which a member's work was false, and the proof that a statement with these convicts contains

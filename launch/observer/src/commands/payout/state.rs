@@ -5,7 +5,8 @@ use clap::Args;
 use serde_json::json;
 
 use super::accepted::{AllSeries, Signed};
-use super::contract::{Contract, ContractArgs, Funds, state_call, state_part_call};
+use super::contract::{Contract, Funds, state_call, state_part_call};
+use super::known::ContractArgs;
 use super::plan::{Plan, Position, plan};
 use super::sending::{Call, SendArgs, announce};
 use crate::ethereum::abi::{PATIENCECall, lastTimeCall};
@@ -24,14 +25,15 @@ pub struct StateArgs {
 }
 
 impl StateArgs {
-    /// Reads the run's statements, and then the contract. Reading the statements may take long, and the contract may
-    /// change meanwhile.
-    pub(super) fn open(&self, dir: &PeerDir) -> Result<(AllSeries, Contract)> {
-        let (all, lack) = AllSeries::read_known(dir)?;
+    /// Reads the run's statements, and then does some work with each contract. Reading the statements may take long, and a
+    /// contract may change meanwhile.
+    pub(super) fn for_each(&self, work: impl Fn(&PeerDir, &AllSeries, Contract) -> Result<()>) -> Result<()> {
+        let dir = self.contract.node.dir.find()?;
+        let (all, lack) = AllSeries::read_known(&dir)?;
         if let Some(lack) = lack {
             complain(&lack);
         }
-        Ok((all, self.contract.open(dir)?))
+        self.contract.for_each(&dir, |contract| work(&dir, &all, contract))
     }
 
     /// Returns the statements that the user wants to bring.
@@ -112,15 +114,18 @@ impl<'a> Update<'a> {
 }
 
 pub fn run(args: &StateArgs) -> Result<()> {
-    let dir = args.contract.dir.find()?;
-    let (all, mut contract) = args.open(&dir)?;
-    let (mut funds, statements) = (contract.funds()?, args.wanted(&all));
+    args.for_each(|dir, all, contract| state(args, dir, all, contract))
+}
+
+fn state(args: &StateArgs, dir: &PeerDir, all: &AllSeries, mut contract: Contract) -> Result<()> {
+    let json = args.contract.node.json;
+    let (mut funds, statements) = (contract.funds()?, args.wanted(all));
     let update = Update::plan(&contract, &funds, &statements)?;
     let calls = update.calls(&contract);
     match &update.obstacle {
         Some(obstacle) if calls.is_empty() && !update.is_shared => bail!("{obstacle}"),
         Some(obstacle) => complain(obstacle),
-        None if calls.is_empty() => return nothing_new(&contract, &all, &statements, args.contract.json),
+        None if calls.is_empty() => return nothing_new(&contract, all, &statements, json),
         None => {}
     }
     if !calls.is_empty() {
@@ -134,8 +139,7 @@ pub fn run(args: &StateArgs) -> Result<()> {
         let amount = format!("{amount} of the contract's money become the members'");
         announce(contract.node(), Some(&funds.token), &amount, &calls, None)?;
     }
-    args.send
-        .finish(contract.node(), &dir, &calls, calls.len(), args.contract.json)
+    args.send.finish(&contract, dir, &calls, calls.len(), json)
 }
 
 /// Says why a contract cannot take the next statement whole. `wait` is in seconds.

@@ -1,0 +1,93 @@
+//! `murmur payout refund`: returns a contract's unearned money to its sponsor.
+
+use alloy_sol_types::SolCall;
+use anyhow::{Result, bail};
+use chrono::DateTime;
+use clap::Args;
+
+use super::accepted::AllSeries;
+use super::contract::Contract;
+use super::known::ContractArgs;
+use super::sending::{Call, SendArgs, announce, report};
+use super::state::Update;
+use crate::ethereum::abi::{refundCall, sponsorCall};
+use crate::peer_dir::PeerDir;
+
+#[derive(Debug, Args)]
+pub struct RefundArgs {
+    #[command(flatten)]
+    contract: ContractArgs,
+    /// Also take back the money for signed points that the contract has not heard of.
+    #[arg(long)]
+    leave_unpaid: bool,
+    #[command(flatten)]
+    send: SendArgs,
+}
+
+/// Writes a chain's time, rounded up to a minute.
+pub fn date(secs: u128) -> String {
+    let secs = secs
+        .checked_next_multiple_of(60)
+        .and_then(|secs| i64::try_from(secs).ok());
+    match secs.and_then(|secs| DateTime::from_timestamp(secs, 0)) {
+        Some(time) => time.format("%Y-%m-%d %H:%M UTC").to_string(),
+        None => "a date in the far future".to_owned(),
+    }
+}
+
+pub fn run(args: &RefundArgs) -> Result<()> {
+    let dir = args.contract.node.dir.find()?;
+    let all = (!args.leave_unpaid).then(|| AllSeries::read(&dir)).transpose()?;
+    args.contract
+        .for_each(&dir, |contract| refund(args, &dir, all.as_ref(), &contract))
+}
+
+/// Refuses while a statement in `all` would give members some of the money.
+fn refund(args: &RefundArgs, dir: &PeerDir, all: Option<&AllSeries>, contract: &Contract) -> Result<()> {
+    let (funds, left, json) = (contract.funds()?, contract.unearned()?, args.contract.node.json);
+    let amount = funds.token.amount(left);
+    if left == 0 {
+        eprintln!(
+            "The contract {} has no unearned money, so there is nothing to return.",
+            contract.address
+        );
+        return report(&[], &[], json);
+    }
+    let statements = all.map(AllSeries::statements).unwrap_or_default();
+    let newest = Update::plan(contract, &funds, &statements)?.newest();
+    let stated = newest.map_or(0, |signed| funds.cost(signed.statement.points));
+    let owed = stated.saturating_sub(funds.cost(contract.points())).min(left);
+    if owed > 0 {
+        bail!(
+            "nothing was returned, because members have earned {} of the contract's {amount}, and it has not heard of that. Pay them with `murmur payout claim --all`, after which the rest waits four weeks; or add --leave-unpaid",
+            funds.token.amount(owed)
+        );
+    }
+    let due = contract.refund_time()?;
+    if contract.node().time()? < due {
+        bail!(
+            "nothing was returned, because the contract keeps its {amount} for four weeks after its last statement. Repeat this command from {} on",
+            date(due)
+        );
+    }
+    let sponsor = contract.node().ask(contract.address, &sponsorCall {})?;
+    let calls = [Call {
+        what: format!("Return {amount} to the sponsor {sponsor}"),
+        to: contract.address,
+        data: refundCall {}.abi_encode(),
+    }];
+    announce(contract.node(), Some(&funds.token), &amount, &calls, None)?;
+    args.send.finish(contract, dir, &calls, calls.len(), json)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_date_is_never_too_early() {
+        assert_eq!(date(86_400), "1970-01-02 00:00 UTC");
+        assert_eq!(date(86_401), "1970-01-02 00:01 UTC");
+        assert_eq!(date(u128::MAX), "a date in the far future");
+    }
+}
