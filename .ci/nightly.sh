@@ -133,6 +133,7 @@ part_contracts() {
   step "contracts: killed commands" "$root/launch/contracts/pay.sh" "$binary" --killed
   step "contracts: signers that are gone" "$root/launch/contracts/gone.sh" "$binary"
   step "contracts: validators that change" "$root/launch/contracts/validators.sh" "$binary"
+  step "contracts: the book's walk from init to every member's money" "$root/launch/contracts/test/walk.py" "$binary"
   # Contracts that sponsors have deployed must keep paying.
   step "contracts: pay with the released ones" "$root/launch/contracts/pay.sh" "$binary" --released
   step "contracts: work with the released ones" "$root/launch/contracts/work.sh" "$binary" --released

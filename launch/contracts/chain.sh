@@ -24,6 +24,9 @@ await_start() {
   done
 }
 
+# The first account of every such chain, and its key.
+readonly KNOWN_ACCOUNT=0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266 KNOWN_KEY=ac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80
+
 # The contracts of protocol 15 may be on real chains for ever.
 readonly RELEASE=249ccc7
 
@@ -47,9 +50,8 @@ begin_chain() {
   export ETH_RPC_URL=http://127.0.0.1:$port/v3/SECRET
   python3 test/provider.py "$chain" "$port" 9>&- &
   await_start provider "$(tool cast)" rpc test_faults
-  # The first account of every such chain, with its known key.
-  sponsor=0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266
-  echo ac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80 >"$place/key"
+  sponsor=$KNOWN_ACCOUNT
+  echo "$KNOWN_KEY" >"$place/key"
   for contract in Dollar "$directory:Offers"; do
     "$cast" send --private-key "$(<"$place/key")" --create "$("$forge" inspect "$contract" bytecode)" >/dev/null
   done

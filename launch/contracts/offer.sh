@@ -40,6 +40,12 @@ refuses "needs a ticket" calls friends --trust-one-key --publish-address
 # The printed approval would give any address the right to take the money.
 refuses "is no contract" "$program" offer --offers "$sponsor" "${terms[@]:2}" --amount 50 --trust-one-key --dir "$place/friends"
 
+budget=("$program" offer --offers "$offers" --token "$coin" --sponsor "$sponsor" --trust-one-key --dir "$place/friends" --budget)
+refuses "write 1500 or 1.5000" "${budget[@]}" 1.500
+refuses "only 6 digits" "${budget[@]}" 0.0000001
+refuses "cannot be used with" "${budget[@]}" 50 --price 1
+refuses "has heard of no offer" "$program" payout claim --dir "$place/friends"
+
 troubled "$place/friends" "$sponsor" offer "${terms[@]}" --amount 50 --trust-one-key
 
 offer 1 50 --dir "$place/friends"

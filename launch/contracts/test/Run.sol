@@ -64,7 +64,7 @@ contract Dollar {
         allowance[msg.sender][spender] = amount;
     }
 
-    function transfer(address to, uint256 amount) external {
+    function transfer(address to, uint256 amount) public virtual {
         balanceOf[msg.sender] -= amount;
         balanceOf[to] += amount;
     }
@@ -73,6 +73,18 @@ contract Dollar {
         allowance[from][msg.sender] -= amount;
         balanceOf[from] -= amount;
         balanceOf[to] += amount;
+    }
+}
+
+/// A coin whose transfers waste the sender's money on fees.
+contract Glutton is Dollar {
+    uint256[100] private waste;
+
+    function transfer(address to, uint256 amount) public override {
+        for (uint256 i = 0; i < waste.length; i++) {
+            waste[i]++;
+        }
+        super.transfer(to, amount);
     }
 }
 

@@ -104,6 +104,9 @@ pub fn run(args: &OfferArgs) -> Result<()> {
     let sponsor = args.sponsor.or(key.as_ref().map(EvmKey::address));
     let sponsor =
         sponsor.ok_or_else(|| usage("add --send --key-file FILE, or name your wallet's account with --sponsor"))?;
+    if args.since.is_none() {
+        trust::await_signers(&dir)?;
+    }
     let (offer, points) = describe_offer(args, &dir, sponsor)?;
     let Some(rpc) = &args.rpc else {
         warn_of_misfit(&offer, &points);

@@ -1,17 +1,48 @@
 //! Says who could take an offer's money, and refuses the offer while a single key could.
 
+use std::time::{Duration, Instant};
+
 use anyhow::Result;
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::statements::{Signer, Statement, voters_hash};
 
 use coordinatorless::chain::Authority;
 
+use crate::commands::invite::last_state;
 use crate::commands::payout::accepted::Accepted;
 use crate::commands::payout::keys::{FewestKeys, keys_in_words};
-use crate::output::usage;
+use crate::output::{complain, usage};
+use crate::peer_dir::{PeerDir, is_in_use};
 
 const WAY_TO_VALIDATORS: &str =
     "Sponsor a successor with four validators, which `murmur new RUN --continue DIR --set validators=self` begins";
+
+/// The longest wait for a statement that names new validators, in rounds and at least in seconds. It usually takes two rounds.
+const WAIT_ROUNDS: u64 = 10;
+const WAIT_SECS: u64 = 300;
+
+/// Whether the validators have changed since the last statement.
+fn has_former_signers(state: &ChainState) -> bool {
+    let named = state.statements.voters().iter().map(|signer| signer.member);
+    state.validators().is_some_and(|validators| !validators.ids().eq(named))
+}
+
+/// Waits for a while until a statement names the present validators, if the peer runs.
+///
+/// # Errors
+/// The records cannot be read.
+pub fn await_signers(dir: &PeerDir) -> Result<()> {
+    let (begun, (mut state, config)) = (Instant::now(), last_state(dir)?);
+    let limit = WAIT_SECS.max(WAIT_ROUNDS * config.rewards.nominal_round_secs);
+    if has_former_signers(&state) && is_in_use(dir.path()) {
+        complain("the validators have just changed; waiting about two rounds for the statement that names them");
+    }
+    while has_former_signers(&state) && is_in_use(dir.path()) && begun.elapsed().as_secs() < limit {
+        std::thread::sleep(Duration::from_secs(1));
+        state = last_state(dir)?.0;
+    }
+    Ok(())
+}
 
 /// Prints how many keys can take the money of a contract that begins with the statement `latest`.
 ///
@@ -19,13 +50,10 @@ const WAY_TO_VALIDATORS: &str =
 /// Former validators could take the money, or one key could and the user has not accepted that (exit code 2).
 pub fn check(state: &ChainState, accepted: &Accepted, latest: &Statement, trusts_one_key: bool) -> Result<()> {
     let statements = &state.statements;
-    if let Some(validators) = state.validators() {
-        let named = statements.voters().iter().map(|signer| signer.member);
-        if !validators.ids().eq(named) || voters_hash(statements.voters()) != latest.voters {
-            return Err(usage(
-                "the contract would begin with a statement that names former validators, and these could take the money. Wait two rounds after a change of validators, and leave --since out or name a round after that change",
-            ));
-        }
+    if state.has_validators() && (has_former_signers(state) || voters_hash(statements.voters()) != latest.voters) {
+        return Err(usage(
+            "the contract would begin with a statement that names former validators, and these could take the money. Wait two rounds after a change of validators, and leave --since out or name a round after that change",
+        ));
     }
     // Anybody can bring the contract to each later statement, so all their signers can get its money.
     let later = accepted.statements.iter();
