@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Follows the book's walk from `init` to every member's money, with four validators, two strangers and a local chain.
 
-Usage: walk.py MURMUR. The commands are those of "Launch it" in `public.md`, with the chain and the small run of that page's
-rehearsal. People type them at terminals. Exits with 3 if the chain's tools cannot be downloaded.
+Usage: walk.py MURMUR. The commands are those of "Launch it" in `public.md`, with the chain, the relay and the small run of that
+page's rehearsal. People type them at terminals. Exits with 3 if the chain's tools cannot be downloaded.
 """
 
 import json
@@ -28,7 +28,7 @@ T = TypeVar("T")
 ROOT = Path(__file__).resolve().parents[3]
 BOOK = ROOT / "launch/docs/src"
 # What people fill in. None of these is the id of a member, an amendment or a contract.
-PLACEHOLDERS = {"TICKET", "URL", "NAME", "ADDRESS", "NODE", "TOKEN"}
+PLACEHOLDERS = {"INVITATION", "TICKET", "URL", "NAME", "ADDRESS", "NODE", "TOKEN"}
 # The longest wait for one step, of which training is the longest.
 PATIENCE_SECS = 1500
 UNITS_OF_A_COIN = 10**6
@@ -190,17 +190,22 @@ class Walk:
     def launch(self) -> None:
         founder = self.founder
         self.take("founder", "init")
-        (small_run,) = [words for words in commands_of("public.md", "Rehearse it") if words[1] == "init"]
+        small_run, relay = commands_of("public.md", "Rehearse it")
         founder.type(small_run).finish()
         founder.type(self.take("founder", "doctor")).finish()
-        founder.type(self.take("founder", "relay"), "--bind", self.relay).expect(re.escape(self.relay.split(":")[1]))
+        self.take("founder", "relay")
+        assert relay[1:3] == ["relay", "--bind"]
+        founder.type(relay[:3], self.relay).expect(self.relay.split(":")[1])
         peer = founder.type(self.take("founder", "new"))
-        self.values["TICKET"] = peer.expect(r"Each owner joins with: murmur join (\S+)\s")[1]
+        self.values["INVITATION"] = peer.expect(r"Each owner joins with: murmur join (\S+)\s")[1]
         join = self.take("owner", "join")
         for owner in self.owners:
             owner.type(join).answer(r"Accept these duties\?", "y")
         peer.answer("All owners are here", "yes")
         self.values["TICKET"] = peer.expect(r"Others can join with: murmur join (\S+)\s")[1]
+        join = self.take("stranger", "join")
+        for stranger in self.strangers:
+            stranger.type(join)
         founder.type(self.take("founder", "web"), "--bind", free_address()).expect("http")
 
     def offer(self) -> str:
@@ -218,9 +223,6 @@ class Walk:
         return contract
 
     def train(self) -> None:
-        join = self.take("stranger", "join")
-        for stranger in self.strangers:
-            stranger.type(join)
         for person in [self.founder, *self.owners, *self.strangers]:
             person.wait("ended")
 

@@ -173,6 +173,7 @@ class Status(TypedDict):
     sets: NotRequired[list[SetStatus]]
     held_out: NotRequired[HeldOut]
     outlook: NotRequired[dict[str, Any]]
+    offers: NotRequired[list[dict[str, Any]]]
 
 
 class Evaluation(TypedDict, total=False):
