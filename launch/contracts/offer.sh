@@ -44,7 +44,7 @@ budget=("$program" offer --offers "$offers" --token "$coin" --sponsor "$sponsor"
 refuses "write 1500 or 1.5000" "${budget[@]}" 1.500
 refuses "only 6 digits" "${budget[@]}" 0.0000001
 refuses "cannot be used with" "${budget[@]}" 50 --price 1
-refuses "has heard of no offer" "$program" payout claim --dir "$place/friends"
+refuses "has heard of no offer" "$program" payout check --dir "$place/friends"
 
 troubled "$place/friends" "$sponsor" offer "${terms[@]}" --amount 50 --trust-one-key
 
@@ -55,6 +55,17 @@ sed -i 's/"contract": .*/"contract": null/' "$place"/friends/offers/*.json
 refuses "did not finish" offer 1 51 --dir "$place/friends"
 offer 1 50 --dir "$place/friends"
 [[ "$("$cast" nonce "$offers")" == 2 ]] || fail "a repeated command has offered the money twice"
-offer 1 50 --again --dir "$place/friends"
+offer 1 50 --again --no-announce --dir "$place/friends"
 [[ "$(balance "$(created "$offers" 2)")" == 50 ]] || fail "--again has made no further offer"
 echo "the same offer is made twice only with --again"
+
+# checked: the contracts that a command without an address works on.
+checked() { "$program" payout check --dir "$place/friends" 2>&1 | grep -oP '^contract \K.*' | xargs; }
+[[ "$(checked)" == "$(created "$offers" 1)" ]] || fail "--no-announce has no effect: $(checked)"
+refuses "members of another run" "$program" payout announce "$(created "$offers" 2)" --dir "$place/private"
+"$program" payout announce "$(created "$offers" 2)" --dir "$place/friends"
+[[ "$(checked)" == "$(created "$offers" 1) $(created "$offers" 2)" ]] || fail "expected two contracts, found: $(checked)"
+refuses "knows 2 contracts" "$program" payout check --json --dir "$place/friends"
+sed -i 's/"chain":777/"chain":8453/g' "$place/friends/announced.json"
+refuses "a node of the chain 8453 (Base)" "$program" payout check --dir "$place/friends"
+echo "commands work on the announced contracts of their node's chain"

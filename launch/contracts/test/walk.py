@@ -191,6 +191,9 @@ class Walk:
         founder = self.founder
         self.take("founder", "init")
         small_run, relay = commands_of("public.md", "Rehearse it")
+        # The page's text would be downloaded.
+        (self.folder / "text.txt").write_text("".join(f"line {line}: the quick brown fox\n" for line in range(80_000)))
+        small_run[small_run.index("--text") + 1] = "text.txt"
         founder.type(small_run).finish()
         founder.type(self.take("founder", "doctor")).finish()
         self.take("founder", "relay")

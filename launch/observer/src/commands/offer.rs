@@ -33,8 +33,6 @@ use crate::peer_dir::{DirArg, PeerDir};
 
 /// The time in which a user at a terminal can stop an offer whose price does not fit.
 const TIME_TO_STOP: Duration = Duration::from_secs(15);
-/// The usual gas of an offer (`launch/contracts/README.md`). A node cannot estimate it before `Offers` exists.
-const OFFER_GAS: u128 = 1_600_000;
 
 #[derive(Debug, Args)]
 pub struct OfferArgs {
@@ -199,7 +197,7 @@ impl<'a> Draft<'a> {
         if self.deployment.is_some() {
             eprintln!(
                 "         to create the contract `Offers`, which this chain lacks, and about {} more for the offer itself",
-                Chain::of(node)?.present_fee(node, OFFER_GAS)?
+                Chain::of(node)?.present_fee(node, offer.usual_gas())?
             );
         }
         if let Some(rest) = points.rest {

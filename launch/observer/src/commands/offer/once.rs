@@ -46,6 +46,11 @@ impl Offer {
         self.terms.price.saturating_to()
     }
 
+    /// Returns the gas by the figures of `launch/contracts/README.md`. A node cannot estimate it before `Offers` exists.
+    pub fn usual_gas(&self) -> u128 {
+        1_600_000 + 700 * self.ticket.len() as u128 + 25_000 * self.settled.len() as u128
+    }
+
     /// Encodes the call of `Offers` that makes this offer with an amount.
     pub fn data(&self, amount: u128) -> Vec<u8> {
         let call = abi::offerCall {
