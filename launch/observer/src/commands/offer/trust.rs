@@ -72,7 +72,7 @@ pub fn check(state: &ChainState, accepted: &Accepted, latest: &Statement, trusts
         }
         Authority::Validators(_) => (
             keys,
-            "First name more validators with `murmur propose --set validators=ID,ID,ID,ID`",
+            "First name more validators: `murmur invite --owners 3` invites them, and `murmur seat` confirms them",
         ),
     };
     if !trusts_one_key {
