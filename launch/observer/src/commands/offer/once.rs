@@ -46,6 +46,11 @@ impl Offer {
         self.terms.price.saturating_to()
     }
 
+    /// Returns the gas by the figures of `launch/contracts/README.md`. A node cannot estimate it before `Offers` exists.
+    pub fn usual_gas(&self) -> u128 {
+        1_600_000 + 700 * self.ticket.len() as u128 + 25_000 * self.settled.len() as u128
+    }
+
     /// Encodes the call of `Offers` that makes this offer with an amount.
     pub fn data(&self, amount: u128) -> Vec<u8> {
         let call = abi::offerCall {
@@ -56,6 +61,17 @@ impl Offer {
             ticket: self.ticket.clone(),
         };
         call.abi_encode()
+    }
+
+    /// # Errors
+    /// The account's balance is below the offer's amount.
+    pub fn must_afford(&self, account: Address, balance: u128, token: &Token) -> Result<()> {
+        ensure!(
+            balance >= self.amount,
+            "the account {account} has only {}",
+            token.amount(balance)
+        );
+        Ok(())
     }
 
     /// Takes the next step that the chain and the journal call for, until the offer's contract exists. Returns what
@@ -97,11 +113,7 @@ impl Offer {
             {
                 continue;
             }
-            ensure!(
-                balance >= self.amount,
-                "the account {own} has only {}",
-                token.amount(balance)
-            );
+            self.must_afford(own, balance, token)?;
             if allowance < self.amount {
                 // USDT changes an allowance only from or to zero.
                 let data = approval(self.offers, if allowance == 0 { self.amount } else { 0 });
@@ -128,7 +140,7 @@ impl Offer {
             let prepared = account.prepare(self.offers, &data, nonce);
             let prepared = prepared.context("cannot offer the money")?;
             // The next step finds out what became of the transaction.
-            account.deliver(&prepared, |hash| journal.add(nonce, earlier, hash))?;
+            account.deliver(&prepared, |hash| journal.add(nonce, earlier, self.price(), hash))?;
         }
         bail!("the transactions failed or were replaced several times; another program may be using this account")
     }
