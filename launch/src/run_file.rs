@@ -17,6 +17,7 @@ mod kind_settings;
 mod loaded;
 mod memory;
 mod model;
+mod notice;
 mod parsed;
 #[cfg(test)]
 mod pinned;
@@ -106,6 +107,8 @@ const FIRST_CHAT_RATE: f64 = 1e-3;
 #[derive(Clone, Debug, PartialEq)]
 pub struct RunPlan {
     pub name: String,
+    /// The settings of the notice that the file names, with their values in TOML.
+    notice: Vec<(String, String)>,
     pub text: Text,
     pub tokenizer: Vocabulary,
     /// URLs of web servers with a copy of the text, from which members can fetch it.
@@ -276,6 +279,7 @@ impl RunPlan {
         }
         let mut plan = Self {
             name: settings.name,
+            notice: notice::settings(settings.notice, settings.notice_link),
             text: text_of(&settings.text, &file.folder),
             tokenizer: model.tokenizer,
             mirrors: settings.mirrors,
@@ -457,6 +461,9 @@ impl RunPlan {
             config = config
                 .with(&[(keys::OPEN.to_owned(), true.to_string())])
                 .map_err(usage)?;
+        }
+        if !self.notice.is_empty() {
+            config = config.with(&self.notice).map_err(usage)?;
         }
         if let Some(validated) = self.validated {
             config = validated.store(&config)?;

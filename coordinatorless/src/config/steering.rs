@@ -15,6 +15,9 @@ use crate::types::PeerId;
 pub const STEERING: &str = "steering";
 /// The most stewards, inviters or validators.
 const MAX_KEYS: usize = 16;
+/// The most characters of the notice, and of its link.
+const MAX_NOTICE: usize = 280;
+const MAX_LINK: usize = 200;
 
 settings! {
     /// The table `[training.steering]`.
@@ -52,7 +55,38 @@ settings! {
         /// With 0, it is half of `membership.max_quota`.
         #[serde(skip_serializing_if = "is_default")]
         pub audit_steps: u64 = 0, within 0..=1 << 20, amended ByHand, acts always;
+        /// One line for all members and visitors, such as the run's purpose. It changes no rule.
+        #[serde(skip_serializing_if = "is_default")]
+        pub notice: String = String::new(),
+            must is_notice(&notice) => format!("one line of at most {MAX_NOTICE} characters"),
+            amended Followed, acts always;
+        /// The address of a page that says more than the notice. Murmur never fetches it.
+        #[serde(skip_serializing_if = "is_default")]
+        pub notice_link: String = String::new(),
+            must notice_link.is_empty() || is_link(&notice_link)
+                => format!("an http or https address of at most {MAX_LINK} ASCII characters, without spaces or a login"),
+            amended Followed, acts always;
     }
+}
+
+/// Whether a text is one short line that cannot reorder the text around it. All peers must agree on this, so it uses no
+/// table that changes with Unicode's version.
+fn is_notice(text: &str) -> bool {
+    let changes_layout =
+        |one: char| one.is_control() || matches!(one, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    text.chars().count() <= MAX_NOTICE && !text.contains(changes_layout)
+}
+
+/// Whether a browser would open the very host that a reader sees at the start of this address.
+fn is_link(text: &str) -> bool {
+    let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
+    let host = rest
+        .and_then(|rest| rest.split(['/', '?', '#']).next())
+        .unwrap_or_default();
+    let is_plain = host
+        .chars()
+        .all(|one| one.is_ascii_alphanumeric() || "-.:[]".contains(one));
+    !host.is_empty() && is_plain && text.len() <= MAX_LINK && text.chars().all(|one| one.is_ascii_graphic())
 }
 
 fn are_few(ids: &[PeerId]) -> bool {
@@ -76,6 +110,8 @@ pub mod keys {
     pub const TRACE_BOUND: &str = "verification.trace_bound";
     pub const VALIDATORS: &str = "training.steering.validators";
     pub const AUDIT_STEPS: &str = "training.steering.audit_steps";
+    pub const NOTICE: &str = "training.steering.notice";
+    pub const NOTICE_LINK: &str = "training.steering.notice_link";
 }
 
 /// The keys of the settings that an amendment may change. This crate cannot see the definitions of the trainer's settings, so

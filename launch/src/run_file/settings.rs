@@ -26,6 +26,8 @@ const NEVER: &str = "never";
 pub(super) struct Settings {
     #[serde(default = "default_name")]
     pub name: String,
+    pub notice: Option<String>,
+    pub notice_link: Option<String>,
     pub seed: Option<u64>,
 
     #[serde(default = "default_text", deserialize_with = "one_or_many")]

@@ -1,10 +1,10 @@
 //! Compares the settings outside `[model]` and `[training]` with those of a run that exists already.
 
 use anyhow::Result;
-use coordinatorless::config::steering::amendable_keys;
+use coordinatorless::config::steering::{amendable_keys, keys};
 use coordinatorless::config::{PROTOCOL, RunConfig};
 use coordinatorless::economics::{Assumptions, Economics};
-use observer::amendments::Amendments;
+use observer::amendments::{Amendments, short_key};
 use observer::output::usage;
 use toml::{Table, Value};
 
@@ -19,7 +19,7 @@ impl RunPlan {
     /// A named setting differs (exit code 2).
     pub(crate) fn compare_rules(&self, first: &RunConfig, amendments: &Amendments) -> Result<Vec<String>> {
         let (planned, stored) = (Table::try_from(self.draft()?)?, Table::try_from(first)?);
-        let mut all = vec!["data.mirrors".to_owned()];
+        let mut all = Vec::from(["data.mirrors", keys::NOTICE, keys::NOTICE_LINK].map(str::to_owned));
         for (name, table) in Table::try_from(&self.shared)? {
             all.extend(
                 table
@@ -32,7 +32,8 @@ impl RunPlan {
         all.retain(|key| get(&planned, key) != get(&stored, key) && key != "verification.accumulator_zero");
         let mut kept = Vec::new();
         for key in &all {
-            let (name, new, old) = (key.trim_start_matches("data."), get(&planned, key), get(&stored, key));
+            let name = short_key(key).trim_start_matches("data.");
+            let (new, old) = (get(&planned, key), get(&stored, key));
             let shown = old.map_or("none".to_owned(), Value::to_string);
             // An empty list of mirrors is the same as none.
             let is_value = |given: &&Value| !given.as_array().is_some_and(Vec::is_empty);
@@ -95,6 +96,8 @@ mod tests {
                 "mirrors=['https://example.org']",
                 "steward_wait_secs=5",
                 "self_repair=false",
+                "notice=Welcome",
+                "notice_link=https://example.org",
             ]
             .map(str::to_owned),
         );

@@ -10,8 +10,10 @@ use toml_parser::Source;
 use toml_parser::lexer::{Token, TokenKind};
 
 /// Settings that are texts, even if they look like numbers.
-const TEXTS: [&str; 10] = [
+const TEXTS: [&str; 12] = [
     "name",
+    "notice",
+    "notice_link",
     "stewards",
     "barred",
     "text",
