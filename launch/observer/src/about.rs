@@ -1,8 +1,11 @@
-//! `about.json`: what a run trains, on which text, and what a computer needs to join it.
+//! `about.json`: what a run trains, on which text and why, who leads it, and what a computer needs to join it.
 
+use coordinatorless::config::RunConfig;
+use coordinatorless::notice::printable;
 use serde::{Deserialize, Serialize};
 
 use crate::peer_dir::json_file;
+use crate::roles::Roles;
 
 json_file!(About, "about.json");
 
@@ -28,6 +31,34 @@ pub struct About {
     pub disk_bytes: u64,
     /// The upload speed that the run expects of a member, in Mbit/s.
     pub upload_mbit: Option<f64>,
+    /// Whether the text has conversations.
+    pub has_answers: bool,
+    pub notice: Option<RunNotice>,
+    pub roles: Roles,
+}
+
+/// The line that a run shows to its members and visitors. One of its two parts may be empty.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunNotice {
+    pub text: String,
+    pub link: String,
+}
+
+impl RunNotice {
+    /// `config` has the settings in force.
+    pub fn of(config: &RunConfig) -> Option<Self> {
+        let steering = config.to_typed().steering;
+        let (text, link) = (steering.notice, steering.notice_link);
+        (!text.is_empty() || !link.is_empty()).then_some(Self { text, link })
+    }
+
+    /// Quotes the text, so that nobody takes it for a message of Murmur.
+    pub fn in_words(&self) -> String {
+        match self.text.is_empty() {
+            true => printable(&self.link),
+            false => printable(format!("\"{}\" {}", self.text, self.link).trim_end()),
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -5,13 +5,17 @@ use std::path::Path;
 use anyhow::Result;
 use coordinatorless::chain::charter::Restore;
 use coordinatorless::config::RunConfig;
+use coordinatorless::config::steering::keys;
+use coordinatorless::names::Names;
 use coordinatorless::notice::printable;
 use coordinatorless::types::{Hash, PeerId};
 use serde::{Deserialize, Serialize};
 
 use crate::awaited::{AwaitedMember, ballots_in_words};
+use crate::names::{named, short_ids};
 use crate::output::{quoted, time, usage};
 use crate::peer_dir::{read_whole, write_whole};
+use crate::tally::{Outcome, Tally};
 
 const FILE: &str = "amendments.json";
 /// The tables whose names people may leave out of a setting's key.
@@ -86,6 +90,8 @@ pub struct OpenAmendment {
     /// The members whose ballots the amendment still needs, the heaviest first.
     #[serde(default)]
     pub awaited: Vec<AwaitedMember>,
+    #[serde(flatten)]
+    pub tally: Tally,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -140,6 +146,20 @@ pub fn short_key(key: &str) -> &str {
     key.strip_prefix(IMPLIED).unwrap_or(key)
 }
 
+/// Reads a value that is a list of ids.
+fn ids_in(value: &str) -> Option<Vec<PeerId>> {
+    value.parse::<toml::Value>().ok()?.try_into().ok()
+}
+
+/// Shortens the ids in a setting's value.
+fn shown_value(value: &str) -> String {
+    match ids_in(value).map(short_ids) {
+        Some(ids) if !ids.is_empty() => ids,
+        _ if ["[]", "\"\""].contains(&value) => "none".to_owned(),
+        _ => printable(value),
+    }
+}
+
 impl Motion {
     /// Describes an amendment to the settings `before`.
     pub fn new(
@@ -174,9 +194,19 @@ impl Motion {
             .any(|change| change.key.starts_with(coordinatorless::chain::sets::PORTION))
     }
 
+    /// Whether the amendment's list of validators has this key.
+    pub fn nominates(&self, id: &PeerId) -> bool {
+        let list = self
+            .changes
+            .iter()
+            .find(|change| change.key == short_key(keys::VALIDATORS));
+        list.and_then(|list| ids_in(list.new.as_ref()?))
+            .is_some_and(|ids| ids.contains(id))
+    }
+
     /// One sentence without a full stop for each thing that the amendment does.
     pub fn effects(&self) -> Vec<String> {
-        let value = |value: &Option<String>| value.as_deref().map_or("none".to_owned(), printable);
+        let value = |value: &Option<String>| value.as_deref().map_or("none".to_owned(), shown_value);
         let changes = self.changes.iter();
         let changes = changes.map(
             |one| match one.key.strip_prefix(coordinatorless::chain::sets::KEEP_PORTIONS) {
@@ -201,26 +231,52 @@ impl Motion {
 }
 
 impl OpenAmendment {
+    /// Says who has voted how, and what follows. Everybody may read this.
+    pub fn votes_in_words(&self) -> String {
+        let [yes, no, needed] = [self.yes, self.no, self.needed].map(|share| 100.0 * share);
+        let mut sentences = vec![format!(
+            "{yes:.0}% yes and {no:.0}% no; it needs more than {needed:.0}%."
+        )];
+        sentences.extend(self.tally.voters());
+        sentences.extend(ballots_in_words(&self.awaited));
+        sentences.extend(self.tally.prospect(self.earliest));
+        sentences.join(" ")
+    }
+
+    /// Says how the peer in `dir` votes. The command is for its user, who is asked only if the vote can matter.
+    /// `now` is in Unix seconds.
+    pub fn own_part(&self, dir: &Path, now: f64) -> (String, Option<String>) {
+        let (text, word) = match (self.vote, &self.refusal, self.votes_at) {
+            (Some(true), ..) => ("This peer has voted yes.".to_owned(), None),
+            (Some(false), ..) => ("This peer has voted no.".to_owned(), None),
+            (None, Some(refusal), _) => (
+                format!("This peer cannot vote yes: {}. To object:", printable(refusal)),
+                Some("no"),
+            ),
+            (None, None, Some(at)) if at > now => (
+                format!("This peer votes yes in {}. To object:", time(at - now)),
+                Some("no"),
+            ),
+            (None, None, Some(_)) => (
+                "This peer votes yes as soon as it is ready for the change.".to_owned(),
+                None,
+            ),
+            _ if self.tally.lacks_vote => ("This peer has no vote.".to_owned(), None),
+            _ if self.tally.outcome != Outcome::Undecided => ("This peer has not voted.".to_owned(), None),
+            _ => (
+                "To agree, run this; to object, write no in place of yes:".to_owned(),
+                Some("yes"),
+            ),
+        };
+        let command = |word| format!("murmur vote {} {word} --dir {}", self.motion.id.short(), quoted(dir));
+        (text, word.map(command))
+    }
+
     /// Says how the vote stands, and what the user of the peer in `dir` can do. `now` is in Unix seconds.
     pub fn standing(&self, dir: &Path, now: f64) -> String {
-        let command = |word: &str| format!("murmur vote {} {word} --dir {}", self.motion.id.short(), quoted(dir));
-        let own = match (self.vote, &self.refusal, self.votes_at) {
-            (Some(true), ..) => "This peer has voted yes.".to_owned(),
-            (Some(false), ..) => "This peer has voted no.".to_owned(),
-            (None, Some(refusal), _) => format!("This peer cannot vote yes: {}.", printable(refusal)),
-            (None, None, Some(at)) if at > now => {
-                format!(
-                    "This peer votes yes in {}. To object: {}",
-                    time(at - now),
-                    command("no")
-                )
-            }
-            (None, None, Some(_)) => "This peer votes yes as soon as it is ready for the change.".to_owned(),
-            (None, None, None) => format!("To vote: {} (or no)", command("yes")),
-        };
-        let [yes, no, needed] = [self.yes, self.no, self.needed].map(|share| 100.0 * share);
-        let wait = ballots_in_words(&self.awaited, dir).map_or(String::new(), |text| text + " ");
-        format!("{yes:.0}% yes and {no:.0}% no; it needs more than {needed:.0}%. {wait}{own}")
+        let (own, command) = self.own_part(dir, now);
+        let command = command.map_or(String::new(), |command| format!(" {command}"));
+        format!("{} {own}{command}", named(&self.votes_in_words(), &Names::read(dir)))
     }
 }
 
@@ -275,6 +331,55 @@ impl AmendmentEvent {
                 format!("amendment {id} has passed in round {round}: {effects}")
             }
             Self::Closed { id } => format!("amendment {} is closed, and has no effect", id.short()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_of_keys_is_shown_by_short_ids() {
+        let [one, other] = [1, 2].map(|byte| PeerId([byte; 32]));
+        let change = SettingChange {
+            key: "validators".to_owned(),
+            old: Some("[]".to_owned()),
+            new: Some(format!("[\"{one}\", \"{other}\"]")),
+        };
+        let motion = Motion {
+            changes: vec![change],
+            ..Motion::default()
+        };
+        assert_eq!(motion.effects(), ["validators from none to 0101010101, 0202020202"]);
+        assert!(motion.nominates(&other) && !motion.nominates(&PeerId::default()));
+    }
+
+    #[test]
+    fn only_a_peer_whose_vote_can_matter_is_asked() {
+        for (lacks_vote, outcome, words, is_asked) in [
+            (false, Outcome::Undecided, "expires within about 7 days", true),
+            (true, Outcome::Undecided, "This peer has no vote.", false),
+            (false, Outcome::Rejected, "cannot pass", false),
+            (false, Outcome::Accepted, "has enough votes", false),
+        ] {
+            let tally = Tally {
+                voted_yes: vec![PeerId([1; 32])],
+                voted_no: vec![PeerId([2; 32])],
+                outcome,
+                lacks_vote,
+                secs_left: Some(604_800.0),
+            };
+            let open = OpenAmendment {
+                tally,
+                ..OpenAmendment::default()
+            };
+            let text = open.standing(Path::new("no peer"), 0.0);
+            assert!(
+                text.contains("Yes: 0101010101. No: 0202020202.") && text.contains(words),
+                "{text}"
+            );
+            assert_eq!(text.contains("murmur vote"), is_asked, "{text}");
         }
     }
 }

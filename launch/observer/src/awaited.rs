@@ -1,16 +1,13 @@
 //! The members for whose votes an amendment waits.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::amendments::Amendment;
 use coordinatorless::config::RunConfig;
-use coordinatorless::names::Names;
 use coordinatorless::types::PeerId;
 use serde::{Deserialize, Serialize};
 
-use crate::names::label;
 use crate::output::count;
 
 /// A sentence names at most this many members.
@@ -73,11 +70,10 @@ fn heaviest_first(members: impl Iterator<Item = AwaitedMember>) -> Vec<AwaitedMe
 }
 
 /// Names the heaviest of these members, each with its share.
-fn in_words(awaited: &[AwaitedMember], dir: &Path) -> String {
-    let names = Names::read(dir);
+fn in_words(awaited: &[AwaitedMember]) -> String {
     let describe = |member: &AwaitedMember| {
         let absence = if member.is_absent { ", absent" } else { "" };
-        let who = label(member.id, names.get(&member.id));
+        let who = member.id.short();
         match member.is_nominee {
             true => format!("{who}, a new validator{absence}"),
             false => format!("{who}, with {:.0}% of the weight{absence}", 100.0 * member.share),
@@ -94,11 +90,11 @@ fn in_words(awaited: &[AwaitedMember], dir: &Path) -> String {
 }
 
 /// Says for whom an amendment waits, and what ends the wait sooner.
-pub fn ballots_in_words(awaited: &[AwaitedMember], dir: &Path) -> Option<String> {
+pub fn ballots_in_words(awaited: &[AwaitedMember]) -> Option<String> {
     let advice = if awaited.iter().any(|member| member.is_absent) {
         " To end the wait sooner, ask them to run `murmur join` and to vote."
     } else {
         ""
     };
-    (!awaited.is_empty()).then(|| format!("It waits for {}.{advice}", in_words(awaited, dir)))
+    (!awaited.is_empty()).then(|| format!("It waits for {}.{advice}", in_words(awaited)))
 }

@@ -101,13 +101,17 @@ impl RunEnded {
         }
     }
 
-    /// Says that the run has ended, what this peer has earned, and what is left to do.
-    pub fn in_words(&self) -> String {
+    /// Says that the run has ended, and what became of its model. Everybody may read this.
+    pub fn of_run_in_words(&self) -> String {
+        self.with_result("")
+    }
+
+    /// Puts `own` between the end and the remarks on the model.
+    fn with_result(&self, own: &str) -> String {
         let mut text = format!(
-            "The run has ended after {} in {}. This peer has {}.",
+            "The run has ended after {} in {}.{own}",
             count(self.tokens, "token"),
-            count(self.trained_round, "round"),
-            count(self.points, "final point")
+            count(self.trained_round, "round")
         );
         if let Some(repairs) = &self.repairs {
             text += &format!(" {repairs}");
@@ -117,6 +121,12 @@ impl RunEnded {
                 " {ruin} Do not use it; begin a new run with a lower training.optimizer.lr or training.outer_lr."
             );
         }
+        text
+    }
+
+    /// Says that the run has ended, what this peer has earned, and what is left to do.
+    pub fn in_words(&self) -> String {
+        let mut text = self.with_result(&format!(" This peer has {}.", count(self.points, "final point")));
         if self.unproven_points > 0 && !self.awaits_members {
             text += &format!(
                 " Too few audits have confirmed its work, so {} did not become final.",

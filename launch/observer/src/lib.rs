@@ -9,6 +9,7 @@
 //! - [`arguments`]: command lines as people type and paste them.
 //! - [`ethereum`]: calls of contracts, through a node of their chain.
 //! - [`plain`]: keeps the text of users and models from acting as markup or terminal commands.
+//! - [`roles`]: the keys of validators, stewards and founders.
 //! - [`names`]: members' names in tables.
 //! - [`folders`]: the user's own folders.
 //! - `libtorch`: where the Python package's programs find it.
@@ -19,13 +20,14 @@
 //! - [`successor`]: the state in which a run hands over to a successor.
 //! - [`health`]: whether a peer works as it should, and what to do if not.
 //! - `about`: what its run trains, and what a member needs.
-//! - [`amendments`]: the amendments of its run. `repairs`: those of self-repair.
+//! - [`amendments`]: the amendments of its run. [`tally`]: the votes on them. `repairs`: those of self-repair.
 //! - [`end`]: the end of its run. `outlook`: the way there.
 //! - `rest`: the times in which it does not work. `allowance`: the hours and the traffic that its owner allows.
 //! - [`sets`]: the data sets of its run. `held_out`: its losses on them, and the `accuracy` of its answers.
 //! - [`outbox`]: the amendments that its user has signed, and the ballots.
 //! - [`events`]: the files in which a peer tells what it does.
 //! - `phase`: the phase of its life cycle.
+//! - [`next_steps`]: the commands for its model.
 //! - `peer_view`: its role and state, from all these files.
 //! - `slots`: the peers in the folder of `--meet`.
 //! - [`news`]: its events in words.
@@ -52,6 +54,7 @@ pub mod libtorch;
 pub mod mounts;
 pub mod names;
 pub mod news;
+pub mod next_steps;
 pub mod outbox;
 pub mod outlook;
 pub mod output;
@@ -64,6 +67,7 @@ pub mod plain;
 pub mod relay_limit;
 pub mod repairs;
 pub mod rest;
+pub mod roles;
 pub mod sets;
 pub mod signals;
 pub mod slots;
@@ -71,5 +75,6 @@ pub mod spinning;
 pub mod standing;
 pub mod stored_state;
 pub mod successor;
+pub mod tally;
 pub mod typed;
 pub mod validators;

@@ -36,6 +36,22 @@ pub struct Outlook {
     /// Absent in a run without validators, and while the peer does not follow its run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub margins: Option<Margins>,
+    /// Present while the run waits for members before its first round.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub gathered: Option<Gathered>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gathered {
+    pub wanted: u32,
+    pub ready: u32,
+}
+
+impl Gathered {
+    pub fn in_words(self) -> String {
+        let Self { wanted, ready } = self;
+        format!("The run starts when {wanted} members are ready, and has {ready} so far.")
+    }
 }
 
 /// The blocks of a run's text, by the members that have them and are online.
@@ -78,11 +94,15 @@ impl Outlook {
     /// Says how far the run is, if it has an end.
     pub fn progress(&self, tokens_per_sec: f64) -> Option<String> {
         let end = self.end_tokens.filter(|end| *end > 0)?;
+        // An amendment that ends a run at once names fewer tokens than the model has.
+        if self.model_tokens >= end {
+            return Some(format!("100%, with {}", count(self.model_tokens, "token")));
+        }
         let left = match end.saturating_sub(self.model_tokens) as f64 / tokens_per_sec {
             secs if secs.is_normal() => format!(", about {} left", time(secs.ceil())),
             _ => String::new(),
         };
-        let percent = 100 * u128::from(self.model_tokens.min(end)) / u128::from(end);
+        let percent = 100 * u128::from(self.model_tokens) / u128::from(end);
         Some(format!("{percent}% of {} tokens{left}", thousands(end)))
     }
 

@@ -12,8 +12,9 @@ use crate::end::RunEnded;
 use crate::events::{Status, now};
 use crate::health::{Health, State, disk_health};
 use crate::held_out::HeldOutLosses;
+use crate::next_steps::{self, NextStep};
 use crate::outlook::Outlook;
-use crate::output::usage;
+use crate::output::{time, usage};
 use crate::peer_dir::{OwnSettings, PeerDir, is_in_use};
 use crate::phase::{PeerPhase, Published};
 use crate::rest::{Traffic, due};
@@ -156,6 +157,40 @@ impl PeerView {
     pub fn shown_round(&self) -> u64 {
         let round = self.status.as_ref().map_or(0, |status| status.round);
         self.trained_round().map_or(round, |trained| trained.min(round))
+    }
+
+    /// Returns the peer's state in words for its user, and whether it is a problem. `now` is in Unix seconds.
+    pub fn headline(&self, now: f64) -> (String, bool) {
+        let Some(status) = &self.status else {
+            return (format!("This peer {}", self.before_status()), false);
+        };
+        if let Some(ended) = &self.ended {
+            return (ended.in_words(), ended.ruin.is_some());
+        }
+        match &status.health {
+            Some(health) => (
+                health.text.clone(),
+                !matches!(health.state, State::Healthy | State::Starting),
+            ),
+            None if self.is_live => ("This peer has just started.".to_owned(), false),
+            None => {
+                let age = time(now - status.updated);
+                let text = format!(
+                    "This peer has stopped. You see its last state, which is {age} old. To continue, start it with the same --dir."
+                );
+                (text, false)
+            }
+        }
+    }
+
+    /// Returns the commands for the model, if the run has ended and this peer has a usable one.
+    pub fn next_steps(&self) -> Vec<NextStep> {
+        let is_usable = |ended: &RunEnded| ended.model_root.is_some() && ended.ruin.is_none();
+        let has_answers = self.about.as_ref().is_some_and(|about| about.has_answers);
+        match self.ended.as_ref().is_some_and(is_usable) {
+            true => next_steps::for_model(&PeerDir::new(&self.dir), has_answers).into(),
+            false => Vec::new(),
+        }
     }
 
     /// Says why the peer has no status yet. Completes a sentence that begins with "this peer".

@@ -61,6 +61,11 @@ class OpenAmendment(_Amendment):
     votes_at: float | None
     refusal: str | None
     awaited: list[AwaitedMember]
+    voted_yes: list[str]
+    voted_no: list[str]
+    outcome: str
+    lacks_vote: bool
+    secs_left: float | None
 
 
 class PassedAmendment(_Amendment):
@@ -169,6 +174,8 @@ class Status(TypedDict):
     health: NotRequired[Health]
     stage: NotRequired[dict[str, Any]]
     names: NotRequired[dict[str, str]]
+    roles: NotRequired[dict[str, list[str]]]
+    notice: NotRequired[dict[str, str]]
     ended: NotRequired[RunEnded]
     sets: NotRequired[list[SetStatus]]
     held_out: NotRequired[HeldOut]

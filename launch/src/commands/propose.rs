@@ -9,8 +9,10 @@ use std::io::{BufRead, IsTerminal};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use coordinatorless::chain::amendments::Amendment;
+use coordinatorless::names::Names;
 use coordinatorless::types::Round;
 use observer::amendments::{Amendments, Motion};
+use observer::names::named;
 use observer::output::usage;
 
 use self::consequences::Change;
@@ -115,7 +117,8 @@ pub fn run(args: &ProposeArgs) -> Result<()> {
         lines.push("if it passes, the open amendments of other members lapse".to_owned());
     }
     eprintln!("Amendment {} to the run {}:", id.short(), first.name);
-    lines.iter().for_each(|line| eprintln!("  {line}"));
+    let names = Names::read(dir.path());
+    lines.iter().for_each(|line| eprintln!("  {}", named(line, &names)));
     signer.warn_of_duty(&motion);
     if !args.yes {
         ask()?;

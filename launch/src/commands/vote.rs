@@ -10,6 +10,7 @@ use coordinatorless::chain::ChainState;
 use coordinatorless::chain::amendments::Ballot;
 use coordinatorless::config::RunConfig;
 use coordinatorless::config::steering::keys;
+use coordinatorless::names::Names;
 use coordinatorless::notice::printable;
 use coordinatorless::store::Store;
 use coordinatorless::types::{Hash, PeerId, Round};
@@ -17,6 +18,7 @@ use coordinatorless::wire::{Keys, Scheme};
 use observer::amendments::{Amendments, Motion, OpenAmendment};
 use observer::awaited::ballots_in_words;
 use observer::events::now;
+use observer::names::named;
 use observer::outbox::Outbox;
 use observer::output::{count, describe, print_json, quoted, usage};
 use observer::peer_dir::{DirArg, PeerDir, is_in_use};
@@ -91,7 +93,7 @@ impl SignerArgs {
 pub(super) fn vote_with_all(others: &[SignerArgs], id: Hash, yes: bool) {
     let mut voters = 0_u64;
     for slot in others {
-        let vote = |signer: Signer| signer.must_have_vote().and_then(|()| signer.vote(id, yes));
+        let vote = |signer: Signer| signer.must_have_vote(id).and_then(|()| signer.vote(id, yes));
         match Signer::open(slot).and_then(vote) {
             Ok(()) => voters += 1,
             Err(error) => {
@@ -151,8 +153,17 @@ impl Signer {
         })
     }
 
-    fn must_have_vote(&self) -> Result<()> {
+    fn must_have_vote(&self, id: Hash) -> Result<()> {
         let me = self.keys.id();
+        // A further slot may not have heard of the amendment yet.
+        let open = self.before.open.iter().find(|open| open.motion.id == id);
+        let is_left_out = open.is_some_and(|open| !open.motion.nominates(&me));
+        if self.chain.has_validators() && !self.chain.is_validator(&me) && is_left_out {
+            return Err(usage(format!(
+                "{} has no vote: in this run, only validators vote. Tell one of them your opinion; `murmur status` names them",
+                me.short()
+            )));
+        }
         if self.chain.member(&me).is_none() && !self.before.stewards.contains(&me) {
             return Err(usage(format!(
                 "{} is neither a member nor a steward of this run, so it has no vote",
@@ -244,7 +255,10 @@ impl Signer {
         }
         let awaited = open.map_or(&[][..], |open| &open.awaited);
         if json && awaited.iter().any(|member| member.is_absent) {
-            let wait = ballots_in_words(awaited, self.dir.path()).unwrap_or_default();
+            let wait = named(
+                &ballots_in_words(awaited).unwrap_or_default(),
+                &Names::read(self.dir.path()),
+            );
             eprintln!("Amendment {} is open. {wait}", id.short());
         }
         match json {
@@ -322,7 +336,7 @@ pub fn run(args: &VoteArgs) -> Result<()> {
     let (acting, others) = args.signer.choose(|signer| {
         signer.before.find(&args.amendment).is_ok_and(|open| match args.vote {
             Vote::Withdraw => open.motion.author == signer.keys.id(),
-            Vote::Yes | Vote::No => signer.must_have_vote().is_ok(),
+            Vote::Yes | Vote::No => signer.must_have_vote(open.motion.id).is_ok(),
         })
     });
     let signer = Signer::open(&acting)?;
@@ -335,7 +349,7 @@ pub fn run(args: &VoteArgs) -> Result<()> {
     } else if args.vote == Vote::Withdraw {
         return signer.withdraw(open, args.signer.json);
     }
-    signer.must_have_vote()?;
+    signer.must_have_vote(id)?;
     if args.vote == Vote::Yes {
         signer.warn_of_duty(&open.motion);
     }

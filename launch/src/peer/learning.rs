@@ -41,6 +41,8 @@ pub struct Learning {
     discarded_tokens: u64,
     /// Whether the run repairs a ruined model by itself.
     pub self_repair: bool,
+    /// Whether the run ends by itself.
+    pub has_end: bool,
 }
 
 fn schedule_tokens(schedule: &ScheduleConfig) -> Option<u64> {
@@ -55,6 +57,7 @@ impl Learning {
             inherited_tokens: context.config.inherited_tokens(),
             schedule_tokens: schedule_tokens(schedule),
             self_repair: context.config.to_typed().steering.self_repair,
+            has_end: context.config.end_tokens().is_some(),
             ..Self::default()
         }
     }
@@ -180,8 +183,12 @@ impl Learning {
 
     fn of_schedule(&self, tokens: u64) -> Option<(Trouble, String)> {
         self.schedule_tokens.filter(|total| tokens > *total)?;
-        let text = "The run has passed its total_tokens, so the learning rate stays at its lowest. You can export the model and stop.";
-        Some((Trouble::ScheduleOver, text.to_owned()))
+        let advice = match self.has_end {
+            true => "It trains on until its end_tokens.",
+            false => "You can export the model and stop.",
+        };
+        let text = format!("The run has passed its total_tokens, so the learning rate stays at its lowest. {advice}");
+        Some((Trouble::ScheduleOver, text))
     }
 }
 
@@ -310,6 +317,18 @@ mod tests {
         models.extend((6..9).map(|round| measurement(round, &[2.5, 4.5], None)));
         learning.lineage = Lineage::new(models, 256);
         assert_eq!(learning.of_loss().map(|(trouble, _)| trouble), Some(Trouble::Rises));
+    }
+
+    #[test]
+    fn only_a_run_without_an_end_is_told_to_stop_after_its_schedule() {
+        for has_end in [false, true] {
+            let learning = Learning {
+                schedule_tokens: Some(1),
+                has_end,
+                ..Learning::default()
+            };
+            assert_eq!(learning.of_schedule(2).unwrap().1.contains("stop"), !has_end);
+        }
     }
 
     #[test]

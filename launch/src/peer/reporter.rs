@@ -12,6 +12,7 @@ use coordinatorless::notice::Notice;
 use coordinatorless::store::Store;
 use coordinatorless::ticket::PeerAddr;
 use coordinatorless::types::{Finding, Hash, PeerId, Round, RunId, SignedVerdict};
+use observer::about::RunNotice;
 use observer::amendments::AmendmentEvent;
 use observer::commands::invite::guest_options;
 use observer::events::{
@@ -19,7 +20,7 @@ use observer::events::{
     TaskEval, now,
 };
 use observer::health::{Cause, Diagnosis};
-use observer::names::label;
+use observer::names::{label, named};
 use observer::news::event_line;
 use observer::outlook::Outlook;
 use observer::output::{Bytes, Progress, quoted};
@@ -121,6 +122,8 @@ pub struct Reporter {
     outlook: Option<Outlook>,
     /// The last amendment that `about.json` includes.
     described: Option<Hash>,
+    /// The run's notice, which the user has read.
+    run_notice: Option<RunNotice>,
 }
 
 /// Returns the model that a peer's log last names for each round.
@@ -162,6 +165,7 @@ impl Reporter {
             averages: Averages::default(),
             outlook: None,
             described: None,
+            run_notice: None,
             ticket_printed: shared.role == Role::Standby,
             early_lines: Some(Vec::new()),
             gathering: Gathering::new(shared.lobby.clone()),
@@ -396,8 +400,12 @@ impl Reporter {
     }
 
     fn amendment(&mut self, event: AmendmentEvent) {
-        self.progress.note(&event.in_words(self.dir.path(), now()));
+        self.note_with_names(&event.in_words(self.dir.path(), now()));
         self.log(Entry::Amendment(event));
+    }
+
+    fn note_with_names(&self, text: &str) {
+        self.progress.note(&named(text, &Names::read(self.dir.path())));
     }
 
     /// Lets health follow the settings of the round after `chain`, and reports another k.
@@ -408,6 +416,7 @@ impl Reporter {
         {
             self.checkup.plan(&settings.config.timing);
             self.learning.self_repair = settings.typed.steering.self_repair;
+            self.learning.has_end = settings.typed.end_tokens.is_some();
             self.learning.follow(&settings.training.schedule, &chain.charter);
         }
         if let Some(news) = self.sizing.follow(&self.context, chain) {
@@ -712,16 +721,18 @@ impl Reporter {
 
     fn write_about(&mut self, chain: &ChainState) {
         let (last, context) = (chain.charter.last_id(), &self.context);
-        if self.described.replace(last) != Some(last)
-            && let Err(error) = about::write(
-                &self.dir,
-                &chain.settings(&context.config),
-                context.graph(),
-                context.text.manifest(),
-            )
-        {
+        if self.described.replace(last) == Some(last) {
+            return;
+        }
+        let settings = chain.settings(&context.config);
+        if let Err(error) = about::write(&self.dir, &settings, context.graph(), context.text.manifest()) {
             tracing::error!("{error:#}");
         }
+        let notice = RunNotice::of(&settings);
+        if let Some(new) = notice.as_ref().filter(|_| notice != self.run_notice) {
+            self.progress.note(&format!("The run's notice: {}", new.in_words()));
+        }
+        self.run_notice = notice;
     }
 
     fn write_outlook(&mut self, node: &NodeStatus) {
@@ -736,6 +747,7 @@ impl Reporter {
             text: copying::copies(&self.context).filter(|_| trains),
             can_rest: self.invocation.can_rest(),
             margins: Margins::of(chain, &node.duties),
+            gathered: self.gathering.gathered(),
             ..Outlook::of(chain, &self.context.config, &self.me, self.checkup.place)
         };
         if votes::may_yield(chain) || !self.checkup.awaited_voters.borrow().is_empty() {
@@ -745,7 +757,7 @@ impl Reporter {
         let standing = &outlook.standing;
         let known = self.outlook.as_ref().and_then(|old| old.standing.validators.as_ref());
         if let Some(validators) = standing.validators.as_ref().filter(|text| known != Some(text)) {
-            self.progress.note(validators);
+            self.note_with_names(validators);
         }
         let told = self.outlook.as_ref().and_then(|old| old.standing.place.as_ref());
         // A peer that catches up passes through tests that are long over. In an idle run, its health names its place.

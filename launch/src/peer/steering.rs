@@ -28,6 +28,7 @@ use observer::awaited;
 use observer::events::now;
 use observer::outbox::Outbox;
 use observer::output::describe;
+use observer::tally::Tally;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -266,6 +267,7 @@ impl Voter {
         shown.motion = Motion::new(about, &amendment.set, amendment.restore, settings);
         (shown.earliest, shown.expires) = (amendment.earliest.0, amendment.expires.0);
         (shown.yes, shown.no, shown.needed) = (share(&voters, true), share(&voters, false), part as f64 / of as f64);
+        shown.tally = Tally::of(chain, first, amendment, &open.ballots, &self.setup.keys.id());
         shown.votes_at = due.filter(|_| vote.is_none()).map(|at| self.began.1 + at as f64 / 1e6);
         (shown.vote, shown.refusal) = (vote, refusal.map(|(reason, _)| reason.clone()));
         shown

@@ -18,7 +18,7 @@ use coordinatorless::chain::verify::{RECORDS_AT_ONCE, verify_many};
 use coordinatorless::chain::{ChainState, journal};
 use coordinatorless::config::{AgreedConfig, RunConfig};
 use coordinatorless::journal::stored::Journal;
-use coordinatorless::journal::{Balances, History};
+use coordinatorless::journal::{Balances, Cause, History};
 use coordinatorless::names::Names;
 use coordinatorless::notice::Notice;
 use coordinatorless::released::protocol_8::records::{Fault, verify as verify_protocol_8};
@@ -584,7 +584,16 @@ fn show(dir: &PeerDir, json: bool) -> Result<()> {
 /// Returns how a member came by its points, up to round `last`.
 fn history_of(dir: &PeerDir, id: &PeerId, last: Round) -> Result<History> {
     let (agreed, store) = (dir.agreed_config()?, Store::open_read_only(dir.path())?);
-    Ok(journal_of(dir, &agreed, &store)?.history(id, last)?)
+    let mut history = journal_of(dir, &agreed, &store)?.history(id, last)?;
+    // The journal has one cause for all members that a record drops without a notice.
+    for posting in history.0.iter_mut().filter(|posting| posting.cause == Cause::CutOff) {
+        let charter = state_after(dir, None)?.charter;
+        let settings = charter.typed_settings(&agreed.settings, posting.to.next());
+        if settings.steering.barred.contains(id) {
+            posting.cause = Cause::Other("was barred by an amendment, and keeps its points".to_owned());
+        }
+    }
+    Ok(history)
 }
 
 /// Tells how a member came by its points. The lines add up to its balance.

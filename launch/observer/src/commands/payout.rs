@@ -113,7 +113,8 @@ fn to_json(shares: &[Share]) -> Value {
 
 fn print_shares(dir: &Path, shares: &[Share]) {
     let names = Names::read(dir);
-    let names = NameColumn::new(&names, shares.iter().map(|share| share.member));
+    let roles = crate::about::About::read(dir).unwrap_or_default().roles;
+    let names = NameColumn::with_roles(&names, &roles, &Vec::from_iter(shares.iter().map(|share| share.member)));
     println!("  member{}               points    share  address", names.blank());
     for share in shares {
         let line = format!(

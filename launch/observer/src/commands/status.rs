@@ -7,21 +7,23 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use clap::Args;
-use coordinatorless::names::Name;
+use coordinatorless::names::{Name, Names};
 use coordinatorless::types::PeerId;
 use serde::Serialize;
 
+use crate::about::RunNotice;
 use crate::amendments::Amendments;
 use crate::end::RunEnded;
 use crate::events::{Diagnosed, MemberStatus, Status, now};
 use crate::health::Cause;
 use crate::held_out::HeldOutLosses;
-use crate::names::NameColumn;
+use crate::names::{NameColumn, named, short_ids};
 use crate::outlook::Outlook;
 use crate::output::{Bytes, count, print_json, ruined, thousands, usage};
 use crate::peer_dir::{Absence, DirArg, PeerDir};
 use crate::peer_view::{Activity, PeerView};
 use crate::phase::PeerPhase;
+use crate::roles::Roles;
 use crate::sets::SetStatus;
 use crate::slots;
 
@@ -54,6 +56,10 @@ struct Report {
     status: Diagnosed,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     names: BTreeMap<PeerId, Name>,
+    #[serde(skip_serializing_if = "Roles::is_empty")]
+    roles: Roles,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    notice: Option<RunNotice>,
     #[serde(skip_serializing_if = "Option::is_none")]
     ended: Option<RunEnded>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -79,6 +85,7 @@ pub fn status(args: &StatusArgs) -> Result<()> {
         in_period: peer.traffic.within(limit.period, now()),
         limit: limit.bytes,
     };
+    let about = peer.about.clone().unwrap_or_default();
     if args.json {
         // Scripts read the last speed and members of a peer that has finished. `running` tells them that these are old.
         let mut shown = peer.written.filter(|_| !peer.is_live).unwrap_or_else(|| status.clone());
@@ -86,6 +93,8 @@ pub fn status(args: &StatusArgs) -> Result<()> {
         return print_json(&Report {
             status: Diagnosed::of(shown, dir.path()),
             names: peer.names.all(),
+            roles: about.roles,
+            notice: about.notice,
             ended: peer.ended,
             sets: peer.sets,
             held_out: peer.losses,
@@ -97,22 +106,28 @@ pub fn status(args: &StatusArgs) -> Result<()> {
         });
     }
     print_status(&status, &peer);
-    print_own(&status, peer.outlook.as_ref(), &totals);
-    let names = NameColumn::new(&peer.names, status.members.iter().map(|member| member.id));
+    print_own(&status, peer.outlook.as_ref(), &totals, &peer.names);
+    let ids = Vec::from_iter(status.members.iter().map(|member| member.id));
+    let names = NameColumn::with_roles(&peer.names, &about.roles, &ids);
     status.members.iter().for_each(|member| print_member(member, &names));
     if status.round == 0 && peer.is_live {
         println!("  Peers that have joined appear here after round 1.");
     }
     peer.sets.iter().for_each(|set| println!("set      {}", set.in_words()));
-    print_amendments(&peer.amendments, args.dir.dir.as_deref().unwrap_or(dir.path()));
+    print_amendments(
+        &peer.amendments,
+        args.dir.dir.as_deref().unwrap_or(dir.path()),
+        &peer.names,
+    );
+    peer.next_steps().iter().for_each(|step| println!("next     {step}"));
     Ok(())
 }
 
 /// The most amendments that `murmur status` lists of those that have passed.
 const PASSED_SHOWN: usize = 5;
 
-fn print_amendments(all: &Amendments, dir: &Path) {
-    let ids = |ids: &[PeerId]| ids.iter().map(PeerId::short).collect::<Vec<_>>().join(", ");
+fn print_amendments(all: &Amendments, dir: &Path, names: &Names) {
+    let ids = |ids: &[PeerId]| named(&short_ids(ids.iter().copied()), names);
     if !all.stewards.is_empty() {
         println!("stewards {}", ids(&all.stewards));
     }
@@ -123,12 +138,12 @@ fn print_amendments(all: &Amendments, dir: &Path) {
         );
     }
     for passed in &all.passed[all.passed.len().saturating_sub(PASSED_SHOWN)..] {
-        let (id, words) = (passed.motion.id.short(), passed.motion.in_words());
+        let (id, words) = (passed.motion.id.short(), named(&passed.motion.in_words(), names));
         println!("amended  {id} in round {}: {words}", passed.round);
     }
     for open in &all.open {
-        let (id, author) = (open.motion.id.short(), open.motion.author.short());
-        println!("open     {id} by {author}: {}", open.motion.in_words());
+        let (id, author) = (open.motion.id.short(), ids(&[open.motion.author]));
+        println!("open     {id} by {author}: {}", named(&open.motion.in_words(), names));
         println!("         {}", open.standing(dir, now()));
     }
 }
@@ -141,6 +156,9 @@ fn print_status(status: &Status, peer: &PeerView) {
         state => state.word().to_owned(),
     };
     println!("run      {} ({}), {state}", status.name, status.run.short());
+    if let Some(notice) = peer.about.as_ref().and_then(|about| about.notice.as_ref()) {
+        println!("notice   {}", notice.in_words());
+    }
     match status.branch {
         0 => println!("round    {}", peer.shown_round()),
         branch => println!("round    {}, branch {branch}", peer.shown_round()),
@@ -171,7 +189,7 @@ fn print_status(status: &Status, peer: &PeerView) {
 }
 
 /// Prints the run's progress, and the lines about this peer.
-fn print_own(status: &Status, outlook: Option<&Outlook>, totals: &Totals) {
+fn print_own(status: &Status, outlook: Option<&Outlook>, totals: &Totals, names: &Names) {
     if let Some(progress) = outlook.and_then(|outlook| outlook.progress(status.tokens_per_sec)) {
         println!("progress {progress}");
     }
@@ -225,7 +243,7 @@ fn print_own(status: &Status, outlook: Option<&Outlook>, totals: &Totals) {
             ("votes", standing.validators.as_ref()),
         ] {
             text.filter(|text| !text.is_empty())
-                .inspect(|text| println!("{label:<8} {text}"));
+                .inspect(|text| println!("{label:<8} {}", named(text, names)));
         }
     }
     if let Some(margins) = outlook.and_then(|outlook| outlook.margins) {

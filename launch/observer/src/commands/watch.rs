@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::Args;
+use coordinatorless::names::Names;
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event;
 use tokio::runtime::Runtime;
@@ -23,6 +24,7 @@ use self::view::View;
 use super::status::{StatusArgs, status};
 use crate::amendments::{AmendmentEvent, Amendments, OpenAmendment};
 use crate::events::{Tail, now};
+use crate::names::named;
 use crate::news::event_line;
 use crate::output::{Progress, complain, exit_without_reader, is_screen};
 use crate::peer_dir::{Absence, DirArg, PeerDir};
@@ -158,16 +160,19 @@ async fn print_lines(dir: &PeerDir) -> Result<()> {
 
 /// Prints the amendments that have opened or passed since `before`, and those on which this peer's vote has changed.
 fn print_changes(dir: &PeerDir, before: &Amendments, after: &Amendments) {
+    let with_names = |text: String| named(&text, &Names::read(dir.path()));
     let own = |one: &OpenAmendment| (one.motion.id, one.vote, one.votes_at.is_some());
     for open in after
         .open
         .iter()
         .filter(|open| !before.open.iter().any(|known| own(known) == own(open)))
     {
-        println!("open amendment {}: {}", open.motion.id.short(), open.motion.in_words());
+        let words = with_names(open.motion.in_words());
+        println!("open amendment {}: {words}", open.motion.id.short());
         println!("      {}", open.standing(dir.path(), now()));
     }
     for passed in after.passed.iter().filter(|passed| !before.passed.contains(passed)) {
-        println!("{}", AmendmentEvent::Passed(passed.clone()).in_words(dir.path(), now()));
+        let event = AmendmentEvent::Passed(passed.clone());
+        println!("{}", with_names(event.in_words(dir.path(), now())));
     }
 }

@@ -14,8 +14,10 @@
 //! | `/ticket.svg` | the ticket as a QR code |
 //! | `/metrics` | the peer's state for Prometheus |
 
+mod audience;
 mod feed;
 mod metrics;
+mod view;
 mod visitors;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -40,7 +42,8 @@ use tokio::net::TcpListener;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 
-use self::feed::{Audience, Feed};
+use self::audience::Audience;
+use self::feed::Feed;
 use super::ledger::balances_json;
 use crate::events::Status;
 use crate::output::usage;
@@ -78,7 +81,7 @@ struct Site {
     is_public: bool,
 }
 
-/// Changes whenever the balances may have changed. `page.js` fetches them by the same rule.
+/// Changes whenever the balances may have changed. `ledger.js` fetches them by the same rule.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct LedgerVersion {
     record: Hash,
@@ -167,6 +170,14 @@ fn routes(prefix: &str) -> Router<Arc<Site>> {
         ),
         ("page.css", file("text/css", include_str!("web/page/page.css"))),
         ("page.js", file("text/javascript", include_str!("web/page/page.js"))),
+        ("text.js", file("text/javascript", include_str!("web/page/text.js"))),
+        ("about.js", file("text/javascript", include_str!("web/page/about.js"))),
+        (
+            "amendments.js",
+            file("text/javascript", include_str!("web/page/amendments.js")),
+        ),
+        ("ledger.js", file("text/javascript", include_str!("web/page/ledger.js"))),
+        ("charts.js", file("text/javascript", include_str!("web/page/charts.js"))),
         ("uplot.css", file("text/css", include_str!("web/page/uplot.css"))),
         ("uplot.js", file("text/javascript", include_str!("web/page/uplot.js"))),
         ("live", get(live)),
@@ -194,7 +205,8 @@ async fn guard(State(site): State<Arc<Site>>, request: Request, next: Next) -> R
     }
     let mut response = next.run(request).await;
     let headers = response.headers_mut();
-    let policy = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+    let policy =
+        "default-src 'self'; img-src 'self' data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
     headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(policy));
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));

@@ -46,16 +46,9 @@ pub fn tell(peer: &PeerDir, invocation: &Invocation, outcome: Result<()>) -> Res
             progress.line(&format!("{repairs}Stopped. To continue: {again}"));
         }
     }
-    let prompt = match crate::model::learned::has_answers(peer) {
-        true => "\"YOUR QUESTION\"",
-        false => "\"Once upon a time\"",
-    };
-    progress.line(&format!("To try the model: murmur generate --dir {dir} {prompt}"));
-    let is_captured = peer.start_graph().exists();
-    progress.line(&match is_captured {
-        true => format!("To export it: murmur export --dir {dir} model"),
-        false => format!("To export it for Ollama: murmur export --dir {dir} model --gguf"),
-    });
+    for step in observer::next_steps::for_model(peer, crate::model::learned::has_answers(peer)) {
+        progress.line(&step.to_string());
+    }
     if let Some(better) = better_model(peer) {
         progress.line(&better);
     }

@@ -6,14 +6,16 @@ use anyhow::Result;
 use coordinatorless::config::RunConfig;
 use datasets::Manifest;
 use datasets::provenance::Pieces;
-use observer::about::{About, Decoder};
+use observer::about::{About, Decoder, RunNotice};
 use observer::peer_dir::{OwnSettings, PeerDir};
+use observer::roles::Roles;
 use tch::Device;
 use trainer::graph::Graph;
 use trainer::placement::Placement;
 
 use crate::device::GPU_RESERVE;
 use crate::model::captured::{on_gpu, param_count};
+use crate::model::learned::has_answers;
 use crate::model::start_model::workload_of;
 use crate::peer::resources::capacity::disk_for;
 use crate::run_file::memory_of;
@@ -55,6 +57,9 @@ pub(super) fn write(dir: &PeerDir, config: &RunConfig, graph: Option<&Arc<Graph>
         upload_mbit: config
             .value("training.scale.line_mbit")
             .and_then(|mbit| mbit.as_float()),
+        has_answers: has_answers(dir),
+        notice: RunNotice::of(config),
+        roles: Roles::of(config),
     };
     about.write(dir.path())
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use coordinatorless::node::{Arrival, Caller, Lobby};
 use coordinatorless::types::PeerId;
 use observer::names::label;
+use observer::outlook::Gathered;
 use observer::output::Progress;
 
 use crate::peer::waiting::has_keyboard;
@@ -32,6 +33,10 @@ impl Gathering {
         }
     }
 
+    pub fn gathered(&self) -> Option<Gathered> {
+        self.awaited.map(|(wanted, ready)| Gathered { wanted, ready })
+    }
+
     /// Prints what is new. Returns the state of the wait in words; `None` unless the run waits.
     pub fn follow(&mut self, progress: &Progress) -> Option<String> {
         let before = std::mem::replace(&mut self.awaited, self.lobby.awaited());
@@ -40,7 +45,7 @@ impl Gathering {
             progress.note("The wait is over, and round 1 begins.");
         }
         let (wanted, ready) = self.awaited?;
-        let mut text = format!("The run starts when {wanted} members are ready, and has {ready} so far.");
+        let mut text = Gathered { wanted, ready }.in_words();
         if before.is_none() {
             progress.note(&match is_founder && has_keyboard() {
                 true => format!(

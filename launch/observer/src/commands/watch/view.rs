@@ -12,7 +12,6 @@ use ratatui::widgets::{Axis, Block, Borders, Chart, Dataset, GraphType, Paragrap
 use super::peer_state::PeerState;
 use crate::amendments::OpenAmendment;
 use crate::events::{MemberStatus, Status};
-use crate::health::State;
 use crate::names::{self, NameColumn};
 use crate::output::time;
 use crate::peer_view::{Activity, PeerView};
@@ -90,7 +89,7 @@ impl View {
         if let Some(status) = &peer.status {
             lines.push(Line::from(fitting(&numbers(status, peer), width)));
         }
-        let (health, is_problem) = health(peer, now);
+        let (health, is_problem) = peer.headline(now);
         let style = match is_problem {
             true => self.colour(Color::Red).add_modifier(Modifier::BOLD),
             false => Style::new(),
@@ -226,30 +225,6 @@ fn numbers(status: &Status, peer: &PeerView) -> Vec<String> {
     numbers.into_iter().flatten().collect()
 }
 
-/// Returns a sentence about the peer's health, and whether it is a problem.
-fn health(peer: &PeerView, now: f64) -> (String, bool) {
-    let Some(status) = &peer.status else {
-        return (format!("This peer {}", peer.before_status()), false);
-    };
-    if let Some(ended) = peer.ended.as_ref().filter(|_| !peer.is_live) {
-        return (ended.in_words(), false);
-    }
-    match &status.health {
-        Some(health) => (
-            health.text.clone(),
-            !matches!(health.state, State::Healthy | State::Starting),
-        ),
-        None if peer.is_live => ("This peer has just started.".to_owned(), false),
-        None => {
-            let age = time(now - status.updated);
-            let text = format!(
-                "This peer has stopped. You see its last state, which is {age} old. To continue, start it with the same --dir."
-            );
-            (text, false)
-        }
-    }
-}
-
 /// Describes the open amendment on which this peer votes next, and counts the others. A stopped peer does not know them.
 fn open_amendments(peer: &PeerView, now: f64) -> Vec<String> {
     /// Most characters of an amendment's effects and reason, which may fill a screen.
@@ -259,7 +234,7 @@ fn open_amendments(peer: &PeerView, now: f64) -> Vec<String> {
     let Some(next) = open.iter().min_by_key(urgency).filter(|_| peer.is_live) else {
         return Vec::new();
     };
-    let mut words = next.motion.in_words();
+    let mut words = names::named(&next.motion.in_words(), &peer.names);
     if let Some((end, _)) = words.char_indices().nth(LONGEST) {
         words.replace_range(end.., "…");
     }
@@ -380,7 +355,7 @@ mod tests {
 
     use super::*;
     use crate::events::{Doing, Event, Line as LogLine, OwnStatus, Stage};
-    use crate::health::Health;
+    use crate::health::{Health, State};
 
     const NOW: f64 = 1000.0;
 

@@ -13,17 +13,14 @@ use coordinatorless::types::{PeerId, Record, Round};
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 
+use super::audience::{Admission, Audience, NO_INVITERS};
+use super::view::{PageView, PassedView};
 use super::visitors;
-use crate::about::About;
-use crate::amendments::Amendments;
-use crate::commands::invite::guest_options;
-use crate::events::{Event, Line, RoundTrained, Status, Tail};
-use crate::held_out::HeldOutLosses;
+use crate::amendments::AmendmentEvent;
+use crate::events::{Event, Line, RoundTrained, Tail};
 use crate::news::news;
 use crate::peer_dir::PeerDir;
 use crate::peer_view::PeerView;
-use crate::sets::SetStatus;
-use crate::standing::Standing;
 
 /// How often the files are read.
 const POLL: Duration = Duration::from_millis(400);
@@ -36,130 +33,18 @@ const MOST_SAMPLES: usize = 50;
 const BEHIND: usize = 64;
 /// Maximum number of bytes of records that are read at once.
 const RECORD_BYTES: usize = 1 << 20;
-/// The value of `inviters` in a run that needs no invitations.
-const NO_INVITERS: &str = "[]";
 
 /// A line of the event log.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Logged {
     Trained(RoundTrained),
+    Amendment {
+        t: f64,
+        #[serde(flatten)]
+        event: Box<AmendmentEvent>,
+    },
     Line(Box<Line>),
-}
-
-/// The people who can open the page.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Audience {
-    /// The peer's user, who knows the secret in the page's address.
-    Owner,
-    /// Everybody. Visitors may join an open run, and with `invites` also a run among friends.
-    Public { invites: bool },
-}
-
-impl Audience {
-    fn news(self, event: &Event) -> Option<String> {
-        match self {
-            Self::Owner => news(event),
-            Self::Public { .. } => visitors::news(event),
-        }
-    }
-}
-
-/// The people whom a run admits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Admission {
-    Open,
-    Friends,
-    Private,
-    /// The peer's files do not say it yet.
-    Unknown,
-}
-
-impl Admission {
-    /// `first_inviters` is the list in `run.toml`, once that is read.
-    fn of(peer: &PeerView, first_inviters: Option<&str>) -> Self {
-        let mut changes = peer.amendments.passed.iter().flat_map(|passed| &passed.motion.changes);
-        let amended = changes.rfind(|change| change.key == "inviters");
-        let inviters = amended.map(|change| change.new.as_deref().unwrap_or(NO_INVITERS));
-        match inviters.or(first_inviters) {
-            _ if peer.outlook.as_ref().is_some_and(|outlook| outlook.standing.is_open) => Self::Open,
-            Some(NO_INVITERS) => Self::Friends,
-            Some(_) => Self::Private,
-            None => Self::Unknown,
-        }
-    }
-
-    /// Returns whether an audience may get the run's ticket, and see its text.
-    fn includes(self, audience: Audience) -> bool {
-        match audience {
-            Audience::Owner => true,
-            Audience::Public { invites } => self == Self::Open || (invites && self == Self::Friends),
-        }
-    }
-}
-
-/// The part of a [`PeerView`] that every update has.
-#[derive(Clone, Debug, Default, PartialEq, Serialize)]
-struct PageView {
-    /// Whether the page's audience may get the run's ticket, and see its text.
-    may_join: bool,
-    /// Whether the peer is running.
-    is_live: bool,
-    /// Says what a peer without a status does.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    before_status: Option<String>,
-    /// Whether newcomers need an invitation.
-    is_private: bool,
-    /// The options that follow the ticket in a newcomer's command.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    join_options: String,
-    /// The last round with training, once training is complete.
-    trained_round: Option<u64>,
-    standing: Option<Standing>,
-    /// Says how the validators are doing.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    margins: Option<String>,
-    status: Option<Status>,
-    about: Option<About>,
-    /// The data sets, if the run has several.
-    sets: Vec<SetStatus>,
-    /// The first and the latest loss on each data set.
-    losses: Option<HeldOutLosses>,
-}
-
-impl PageView {
-    fn of(mut peer: PeerView, admission: Admission, audience: Audience) -> Self {
-        let trained_round = peer.trained_round();
-        let before_status = peer.status.is_none().then(|| match audience {
-            Audience::Owner => format!("This peer {}", peer.before_status()),
-            Audience::Public { .. } => "This peer has not worked yet.".to_owned(),
-        });
-        let margins = peer.outlook.as_ref().and_then(|outlook| outlook.margins);
-        let standing = peer.outlook.map(|outlook| outlook.standing);
-        let is_private = admission == Admission::Private;
-        if let Some(status) = &mut peer.status {
-            // The page does not need the process id and the addresses, so they are not shown to watchers.
-            (status.pid, status.addresses) = (0, Vec::new());
-        }
-        Self {
-            may_join: admission.includes(audience),
-            is_live: peer.is_live,
-            before_status,
-            is_private,
-            join_options: if is_private {
-                String::new()
-            } else {
-                guest_options(&peer.settings)
-            },
-            trained_round,
-            standing,
-            margins: margins.map(|margins| margins.in_words()),
-            status: peer.status,
-            about: peer.about,
-            sets: peer.sets,
-            losses: peer.losses,
-        }
-    }
 }
 
 /// A message to the page: everything, or only what is new.
@@ -172,11 +57,11 @@ pub struct Update {
     /// The last round that this peer has trained.
     #[serde(skip)]
     trained: Option<RoundTrained>,
-    /// The members' names and the run's amendments. Each is absent if it has not changed.
+    /// The members' names and the amendments that have passed. Each is absent if it has not changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     names: Option<BTreeMap<PeerId, Name>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    amendments: Option<Amendments>,
+    passed: Option<Vec<PassedView>>,
     /// The last evaluation in the event log.
     held_out: Option<Eval>,
     rounds: Vec<Point>,
@@ -203,7 +88,7 @@ struct Point {
     /// Number of members whose work counted in the last round.
     members: usize,
     secs: f64,
-    /// Bytes that this peer sent.
+    /// Bytes that this peer sent. Visitors get 0, and no gradient norm.
     sent: u64,
     /// The last loss on held-out text that was measured in these rounds.
     held_out: Option<f64>,
@@ -269,14 +154,21 @@ struct Sample {
 struct News {
     t: f64,
     text: String,
+    /// Whether only the people who may join can read it. An amendment may name the sources of the text.
+    #[serde(skip)]
+    is_for_members: bool,
 }
 
 impl Update {
     /// Adds what a line of the event log says.
     fn add(&mut self, Line { t, event }: Line, audience: Audience) {
-        if let Some(text) = audience.news(&event) {
-            self.news.push_back(News { t, text });
-        }
+        let is_owner = audience == Audience::Owner;
+        let text = if is_owner { news(&event) } else { visitors::news(&event) };
+        self.news.extend(text.map(|text| News {
+            t,
+            text,
+            is_for_members: false,
+        }));
         let trained = self.trained;
         let trained_in = |round| trained.filter(|trained| trained.round == round);
         match event {
@@ -296,10 +188,10 @@ impl Update {
                 loss,
                 members: contributors.len(),
                 secs: round_secs,
-                sent: bytes_sent,
+                sent: if is_owner { bytes_sent } else { 0 },
                 held_out: None,
                 learning_rate: trained_in(round).map(|own| own.learning_rate),
-                gradient_norm: trained_in(round).map(|own| own.gradient_norm),
+                gradient_norm: trained_in(round).filter(|_| is_owner).map(|own| own.gradient_norm),
             }),
             // The curves have no point for the start.
             Event::Eval { round, val_loss, .. } if round > 0 => {
@@ -356,7 +248,7 @@ impl Update {
         self.trained = later.trained.or(self.trained);
         self.view.clone_from(&later.view);
         self.names = later.names.clone().or(self.names.take());
-        self.amendments = later.amendments.clone().or(self.amendments.take());
+        self.passed = later.passed.clone().or(self.passed.take());
         self.samples.extend(later.samples.iter().cloned());
         self.samples.drain(..self.samples.len().saturating_sub(MOST_SAMPLES));
         self.news.extend(later.news.iter().cloned());
@@ -373,6 +265,15 @@ impl Update {
         for line in lines {
             match line {
                 Logged::Trained(trained) => self.trained = Some(trained),
+                Logged::Amendment { t, event } => {
+                    let is_told = audience == Audience::Owner || visitors::is_news(&event);
+                    let text = is_told.then(|| event.in_words(dir, t));
+                    self.news.extend(text.map(|text| News {
+                        t,
+                        text,
+                        is_for_members: true,
+                    }));
+                }
                 Logged::Line(line) => {
                     let next = self.rounds.last().map_or(last, |point| point.round) + 1;
                     if let Event::RoundDecided { round, .. } = line.event
@@ -475,21 +376,20 @@ impl Feed {
     /// Adds the peer's state to an update from its log, and sends the update if anything in it is new.
     fn publish(&self, mut update: Update, peer: PeerView, admission: Admission) {
         let may_join = admission.includes(self.audience);
-        let peer = match self.audience {
-            Audience::Owner => peer,
-            Audience::Public { .. } => visitors::view(peer, may_join),
-        };
         let mut all = self.all();
         if !may_join {
             // A sample quotes the text. The earlier ones go too, because an amendment may have closed the run.
             update.samples.clear();
             all.samples.clear();
+            update.news.retain(|news| !news.is_for_members);
+            all.news.retain(|news| !news.is_for_members);
         }
         update.names = Some(peer.names.all()).filter(|names| all.names.as_ref() != Some(names));
-        update.amendments = Some(peer.amendments.clone()).filter(|found| all.amendments.as_ref() != Some(found));
-        update.view = PageView::of(peer, admission, self.audience);
+        let passed = peer.amendments.passed.iter().filter(|_| may_join).map(PassedView::of);
+        update.passed = Some(passed.collect()).filter(|found| all.passed.as_ref() != Some(found));
+        update.view = PageView::of(&peer, admission, self.audience);
         let is_news = update.view != all.view || !update.news.is_empty() || !update.rounds.is_empty();
-        let has_files = update.names.is_some() || update.amendments.is_some();
+        let has_files = update.names.is_some() || update.passed.is_some();
         let has_trained = update.trained.is_some_and(|new| all.trained != Some(new));
         if is_news || has_files || has_trained || !update.samples.is_empty() || !update.evals.is_empty() {
             all.extend(&update);
@@ -502,8 +402,9 @@ impl Feed {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::about::About;
     use crate::amendments::OpenAmendment;
-    use crate::events::example_status;
+    use crate::events::{Status, example_status};
     use crate::health::{Health, State};
 
     fn round(round: u64, tokens: u64, loss: f64) -> Point {
@@ -627,12 +528,25 @@ mod tests {
                 file_names: vec!["TEXT".to_owned()],
                 ..About::default()
             }),
+            is_live: true,
+            dir: "HOST".into(),
             ..PeerView::default()
         };
         let mut open = OpenAmendment::default();
         (open.refusal, open.motion.reason) = (Some("HOST".to_owned()), "TEXT".to_owned());
-        peer.amendments.open.push(open);
         let mut update = Update::default();
+        let (id, reason) = (open.motion.id, "HOST".to_owned());
+        let lines = [
+            AmendmentEvent::Opened(open.motion.clone()),
+            AmendmentEvent::Refused { id, reason },
+        ]
+        .map(|event| {
+            let mut line = serde_json::to_value(event).unwrap();
+            line["t"] = 1.0.into();
+            serde_json::from_value(line).unwrap()
+        });
+        update.read(&Update::default(), lines.into(), &peer.dir, audience);
+        peer.amendments.open.push(open);
         for event in [
             Event::Health(health),
             Event::Warning { text: "HOST".into() },
@@ -654,10 +568,10 @@ mod tests {
     fn visitors_get_no_sentence_of_the_host_and_the_text_only_if_they_may_join() {
         let [public, inviting] = [false, true].map(|invites| Audience::Public { invites });
         for (audience, admission, expected) in [
-            (Audience::Owner, Admission::Private, [5, 4]),
-            (public, Admission::Open, [0, 4]),
+            (Audience::Owner, Admission::Private, [7, 5]),
+            (public, Admission::Open, [0, 5]),
             (public, Admission::Friends, [0, 0]),
-            (inviting, Admission::Friends, [0, 4]),
+            (inviting, Admission::Friends, [0, 5]),
             (inviting, Admission::Private, [0, 0]),
             (inviting, Admission::Unknown, [0, 0]),
         ] {
@@ -667,6 +581,9 @@ mod tests {
                 expected,
                 "{page}"
             );
+            for word in ["his peer", "upload\"", "disk\""] {
+                assert_eq!(page.contains(word), audience == Audience::Owner, "{word}: {page}");
+            }
         }
     }
 }
