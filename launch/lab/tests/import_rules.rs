@@ -141,6 +141,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "health",
             "rest",
             "about",
+            "pay",
             "place",
             "validators",
             "standing",

@@ -14,6 +14,7 @@ use trainer::graph::Graph;
 use trainer::placement::Placement;
 
 use crate::device::GPU_RESERVE;
+use crate::forecast::card::Card;
 use crate::model::captured::{on_gpu, param_count};
 use crate::model::learned::has_answers;
 use crate::model::start_model::workload_of;
@@ -60,6 +61,7 @@ pub(super) fn write(dir: &PeerDir, config: &RunConfig, graph: Option<&Arc<Graph>
         has_answers: has_answers(dir),
         notice: RunNotice::of(config),
         roles: Roles::of(config),
+        usual_points_per_hour: Card::USUAL.points_per_hour(&workload_of(config, graph)?, config),
     };
     about.write(dir.path())
 }
