@@ -35,6 +35,9 @@ fn amend(home: &Path, set: &str, voters: &[&str]) {
         until(home, "the tally names the new validators", 60, || {
             status_says(home, "a", &["100% yes", "a new validator"])
         });
+        until(home, "only a nominee is asked", 60, || {
+            status_says(home, "b", &["murmur vote"]) && status_says(home, "x", &["This peer has no vote."])
+        });
     }
     let has = |name: &str, kind: &str| events(home, name, kind).iter().any(|event| event["id"] == id);
     for name in voters {

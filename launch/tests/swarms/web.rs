@@ -1,5 +1,7 @@
 //! `murmur web`: what the page's server answers, and the page itself in a browser.
 
+mod visitor;
+
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -8,8 +10,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::common::{
-    Running, command, ends_within, events, free_port, json, leave, murmur, run_file, said, start, stderr, tiny_run,
-    until, up, wait,
+    Running, command, ends_within, events, free_port, json, leave, murmur, run_file, said, start, status_says, stderr,
+    tiny_run, until, up, wait,
 };
 use coordinatorless::types::Hash;
 use coordinatorless::wire::{Keys, Scheme};
@@ -118,7 +120,7 @@ fn a_run_is_served_live_and_read_only_and_to_no_foreign_page() {
     let (code, page) = web.get("/");
     assert!(code == 200 && page.contains("page.js"));
     let (code, balances) = web.get("/ledger");
-    let me = &later["status"]["me"]["id"];
+    let me = &later["own"]["me"]["id"];
     assert!(code == 200 && balances.contains(me.as_str().unwrap()), "{balances}");
     let (_, metrics) = web.get("/metrics");
     assert!(
@@ -271,15 +273,17 @@ impl Browser {
             "--hide-scrollbars",
             &size,
         ];
-        // The browser can reach only this machine, so the page must work without a network.
-        args.extend([
-            "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
-            "--disable-component-update",
-        ]);
+        // The browser can reach only the test's servers, so the page must work without a network.
+        let hosts = format!(
+            "--host-resolver-rules=MAP {} {}, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+            visitor::NAME,
+            visitor::HOST
+        );
+        args.extend([&hosts, "--no-proxy-server", "--disable-component-update"]);
         // Chromium refuses to start as root with its sandbox.
         args.extend(rustix::process::geteuid().is_root().then_some("--no-sandbox"));
-        let options = json!({"args": args});
-        let wanted = json!({"capabilities": {"alwaysMatch": {"goog:chromeOptions": options}}});
+        let options = json!({"goog:chromeOptions": {"args": args}, "goog:loggingPrefs": {"browser": "SEVERE"}});
+        let wanted = json!({"capabilities": {"alwaysMatch": options}});
         browser.session = browser.call("", &wanted)["sessionId"].as_str().unwrap().to_owned();
         browser
     }
@@ -377,7 +381,7 @@ fn an_amendment_is_shown_until_it_passes(home: &Path, browser: &Browser, axe: &s
         "{} === 'training.end_tokens from none to 9000000000'",
         text("#open li")
     ));
-    browser.until(&format!("{} === 'murmur vote {id} no'", text("#open .command")));
+    browser.until(&format!("{} === 'murmur vote {id} no --dir a'", text("#open .command")));
     is_accessible(browser, axe);
     for dir in ["a", "b"] {
         let vote = murmur(home, &["vote", &id, "yes", "--dir", dir]);
@@ -389,10 +393,13 @@ fn an_amendment_is_shown_until_it_passes(home: &Path, browser: &Browser, axe: &s
     }
     browser.until(&format!("{}.endsWith('{reason}')", text("#passed li:last-child")));
     browser.until(&format!(
-        "{}.includes('of 9B tokens (0%). At this speed')",
+        "{}.startsWith('0% of 9,000,000,000 tokens, about')",
         text("#end")
     ));
     browser.until("return document.getElementById('amendments').hidden");
+    for words in ["proposes amendment", "has passed", "<b>lab</b> became a member"] {
+        browser.until(&format!("{}.includes('{words}')", text("#news")));
+    }
 }
 
 /// Also checks the page's accessibility. The environment variable `MURMUR_AXE` must name the file `axe.min.js` of
@@ -441,8 +448,12 @@ fn the_page_follows_a_run_shows_who_is_gone_and_searches_the_ledger() {
     browser.until("return document.querySelector('#member-rows .name')?.textContent === '<b>lab</b>'");
     browser.until("return document.getElementById('about-model').textContent.includes('parameters')");
     browser.until("return document.querySelectorAll('#rate-chart canvas, #norm-chart canvas').length === 2");
+    browser.run("return import('./charts.js').then(({ drawn, zoom }) => void Object.assign(window, { drawn, zoom }))");
+    browser.run("zoom(100, 50)");
+    browser.until("return document.getElementById('blank').textContent.startsWith('No round')");
     browser.run("document.getElementById('log').click(); zoom(2, 3)");
     browser.until("const { x, y } = drawn['loss-chart'].scales; return x.min === 2 && x.max === 3 && y.distr === 3");
+    browser.until("const labels = drawn['loss-chart'].axes[1]._values; return new Set(labels).size === labels.length");
     browser.run("document.getElementById('unzoom').click()");
     browser.until("return drawn['loss-chart'].scales.x.max > 3");
     an_amendment_is_shown_until_it_passes(home, &browser, &axe);
@@ -453,7 +464,7 @@ fn the_page_follows_a_run_shows_who_is_gone_and_searches_the_ledger() {
     browser.until("return document.querySelectorAll('#ledger-rows td.id').length === 2");
     let search =
         "const search = document.getElementById('search'); search.value = %; search.dispatchEvent(new Event('input'));";
-    let own = browser.run("return document.querySelector('#member-rows td.id').title");
+    let own = browser.run("return document.querySelector('#member-rows .who').title");
     browser.run(&search.replace('%', &own.to_string()));
     assert_eq!(
         browser.run("return document.querySelectorAll('#ledger-rows td.id').length"),
@@ -469,6 +480,14 @@ fn the_page_follows_a_run_shows_who_is_gone_and_searches_the_ledger() {
     drop(second);
     leave(home, "a", first);
     browser.until("return document.getElementById('health').dataset.state === 'stopped'");
+
+    // A browser has only six connections to a server.
+    for _ in 0..6 {
+        let tab = browser.call("/window/new", &json!({"type": "tab"}));
+        browser.call("/window", &json!({"handle": tab["handle"]}));
+        browser.open(&web);
+        browser.until("return document.querySelectorAll('#ledger-rows td.id').length === 2");
+    }
 }
 
 /// Each round earns whole points, which vest soon, and a peer that is left alone waits little.
@@ -490,7 +509,7 @@ vesting_rounds = 8
 
 /// Waits until the page has the provisional and the final points that `murmur ledger show` prints.
 fn has_points_of_terminal(home: &Path, browser: &Browser, when: &str) {
-    let row = "[row.cells[0].title.slice(0, 10), row.cells[2].textContent, row.cells[3].textContent]";
+    let row = "[row.cells[0].title.slice(0, 10), row.cells[2].textContent, row.cells[1].textContent]";
     let script =
         format!("return [...document.querySelectorAll('#ledger-rows tr:has(.id)')].map((row) => {row}).sort()");
     until(home, &format!("the page has the ledger {when}"), 60, || {
@@ -545,7 +564,7 @@ fn the_open_page_has_the_points_of_the_terminal_in_a_pause_a_split_and_at_the_en
     until(home, "final points", 150, || some_have("final"));
 
     amend(home, "paused=true");
-    browser.until("return document.getElementById('end').classList.contains('paused')");
+    browser.until("return document.getElementById('health').textContent.includes('paused the run')");
     has_points_of_terminal(home, &browser, "in the pause");
     amend(home, "paused=false");
 
@@ -563,4 +582,7 @@ fn the_open_page_has_the_points_of_the_terminal_in_a_pause_a_split_and_at_the_en
     amend(home, "end_tokens=1");
     assert_eq!(ends_within(&mut all[0].0, 150), Some(0), "{}", said(home, "a"));
     has_points_of_terminal(home, &browser, "at the end");
+    browser.until("return document.getElementById('health').textContent.includes('final points')");
+    let command = browser.run("return document.querySelector('#steps code').textContent");
+    assert!(status_says(home, "a", &[command.as_str().unwrap()]), "{command}");
 }

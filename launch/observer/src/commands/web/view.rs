@@ -17,6 +17,7 @@ use crate::held_out::HeldOutLosses;
 use crate::names::short_ids;
 use crate::next_steps::NextStep;
 use crate::output::count;
+use crate::pay::Pay;
 use crate::peer_view::{Activity, PeerView};
 use crate::sets::SetStatus;
 use crate::validators::tolerance;
@@ -37,6 +38,8 @@ pub struct PageView {
     status: Option<RunStatus>,
     progress: Option<Progress>,
     about: Option<About>,
+    /// The offers of money. Absent for people who cannot earn any.
+    pay: Option<Vec<Pay>>,
     /// Names the validators or the stewards.
     leaders: Option<String>,
     /// Says how the validators are doing.
@@ -157,6 +160,7 @@ impl PageView {
                 .map(|status| RunStatus::of(status, peer.shown_round(), may_join)),
             progress: Progress::of(peer),
             about: peer.about.clone(),
+            pay: may_join.then(|| Pay::read(&peer.dir)),
             leaders: leaders(peer),
             margins: margins.filter(|_| !is_trained).map(|margins| margins.in_words()),
             sets: peer.sets.clone(),

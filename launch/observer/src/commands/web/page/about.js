@@ -36,6 +36,14 @@ function term(id, ...sentences) {
   refresh(at(id), ...withNames(text));
 }
 
+/** @param {{ text: string, chain: string, token: string }[] | null} pay */
+function offers(pay) {
+  at("about-pay").parentElement.hidden = !pay;
+  const offer = ({ text, chain, token }) => [make("strong", {}, make("bdi", {}, text)), " The token is ", make("code", {}, token), ` on chain ${chain}. `];
+  const check = ["A member has announced this, and ", make("code", {}, "murmur payout check --rpc URL"), " verifies it."];
+  refresh(at("about-pay"), ...(pay?.length ? [...pay.flatMap(offer), ...check] : ["Members earn points for their work. No offer of money is announced."]));
+}
+
 // Says what the run trains, on which text, and what a computer needs.
 function about({ about: run, sets, pay, seats, leaders, margins, is_trained }) {
   at("about").hidden = !run;
@@ -58,7 +66,7 @@ function about({ about: run, sets, pay, seats, leaders, margins, is_trained }) {
     `About ${bytes(run.gpu_bytes)} on an NVIDIA GPU, or ${bytes(run.cpu_bytes)} of memory to train on a CPU, and at least ${bytes(run.disk_bytes)} of disk, besides Murmur itself.`,
     run.upload_mbit ? ` The run is planned for an upload of ${whole.format(run.upload_mbit)} Mbit/s.` : "");
   at("about-needs").parentElement.hidden = is_trained;
-  term("about-pay", pay);
+  offers(pay);
   term("about-seats", seats);
   term("about-leaders", leaders, margins);
 }
