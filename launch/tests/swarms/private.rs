@@ -114,10 +114,7 @@ fn a_private_run_admits_its_guests_and_nobody_else() {
     assert_eq!(ends_within(&mut guest.0, 150), Some(3), "{}", said(home, "guest"));
     assert!(said(home, "guest").contains("removed"), "{}", said(home, "guest"));
     until(home, "the ledger names the cause", 60, || {
-        let history = murmur(
-            home,
-            &["ledger", "show", "--dir", "founder", "--member", &id.to_string()],
-        );
+        let history = murmur(home, &["ledger", "show", "--dir", "founder", "--member", &id]);
         String::from_utf8_lossy(&history.stdout).contains("was barred by an amendment")
     });
     // A removed member gets nothing, not even with a new pass.

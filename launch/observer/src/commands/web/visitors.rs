@@ -39,6 +39,7 @@ fn of_cause(peer: &PeerView, cause: Option<Cause>) -> (Mood, String) {
             Mood::Bad,
             "Training is complete, but the model is ruined. Do not use it.",
         ),
+        _ if peer.trained_round().is_some() && outlook.is_none() => (Mood::Ended, "Training is complete."),
         _ if peer.trained_round().is_some() => (
             Mood::Ended,
             "Training is complete, and the members make the points final.",

@@ -72,7 +72,7 @@ function about({ about: run, sets, pay, seats, leaders, margins, is_trained }) {
 }
 
 /** @param {object} view */
-function join({ status: { ticket }, may_join, is_private, is_trained, join_options, headline, own }) {
+function join({ status: { ticket }, may_join, is_private, is_trained, join_options, headline, pay, own }) {
   at("private").hidden = !is_private || is_trained;
   at("join").hidden = is_private || !may_join || (is_trained && (!ticket || headline.state === "bad"));
   at("join-head").textContent = is_trained ? "Get the model" : "Join this run";
@@ -80,6 +80,8 @@ function join({ status: { ticket }, may_join, is_private, is_trained, join_optio
   if (is_trained) how = "Nobody trains or earns any more. Install Murmur, then run this to fetch the final model:";
   at("join-how").textContent = ticket ? how : "This page has no ticket at the moment. Come back later, or ask a member for one.";
   at("command").parentElement.hidden = at("more").hidden = !ticket;
+  at("to-join").hidden = !ticket || is_private || is_trained || Boolean(own);
+  at("paid").hidden = !ticket || is_trained || !pay?.length;
   refresh(at("standing"), ...withNames(own?.advice ?? ""));
   // A new ticket comes with every round. The one shown stays while somebody may be copying it.
   const isInUse = at("command").textContent && at("join").matches(":hover, :focus-within");
