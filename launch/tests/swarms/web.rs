@@ -27,7 +27,11 @@ pub(super) struct Page {
 
 impl Page {
     pub(super) fn serve(home: &Path, dir: &str, args: &[&str]) -> Self {
-        let args = [&["web", "--dir", dir, "--bind", "127.0.0.1:0"], args].concat();
+        Self::serve_at("127.0.0.1:0", home, dir, args)
+    }
+
+    fn serve_at(address: &str, home: &Path, dir: &str, args: &[&str]) -> Self {
+        let args = [&["web", "--dir", dir, "--bind", address], args].concat();
         let mut child = command(home, &args)
             .stdout(Stdio::piped())
             .stderr(Stdio::null())

@@ -152,7 +152,7 @@ fn visit(home: &Path, host: &str) {
         "since": 0, "points": 0, "amount": 50_000_000,
     });
     std::fs::write(home.join("a/announced.json"), json!([offer]).to_string()).unwrap();
-    let _second_page = open("b");
+    let second_page = open("b");
     shows(&browser, "#health", "The run trains.");
     shows(&browser, "#end", "0% of 900,000,000 tokens");
     shows(&browser, "#about-pay", "50 USD offered");
@@ -198,4 +198,18 @@ fn visit(home: &Path, host: &str) {
     suits_a_visitor(&browser);
     let shares = String::from_utf8(murmur(home, &["payout", "--dir", "b"]).stdout).unwrap();
     assert!(shares.contains(" validator,founder  ada"), "{shares}");
+
+    let _other = inside(host, || {
+        up(
+            home,
+            "c",
+            &["new", "run.toml", "--wait-for", "2", "--set", "name=other"],
+        )
+    });
+    until(home, "another run", 150, || status_says(home, "c", &["ticket"]));
+    let address = second_page.address.clone();
+    drop(second_page);
+    let _third_page = inside(host, || Page::serve_at(&address, home, "c", &["--public"]));
+    shows(&browser, "#name", "other");
+    shows(&browser, "#ledger-rows", "begins with the first round");
 }
