@@ -86,7 +86,7 @@ impl Tally {
         Some(match self.outcome {
             Outcome::Undecided => format!("It expires within about {}.", time(self.secs_left?)),
             Outcome::Accepted => {
-                format!("It has enough votes, and passes with the next round from round {earliest} on.")
+                format!("It has enough votes, and passes in round {earliest} at the earliest.")
             }
             Outcome::Rejected => "Too many have voted no, so it cannot pass with the present votes.".to_owned(),
         })

@@ -24,6 +24,7 @@ use observer::output::{count, describe, print_json, quoted, usage};
 use observer::peer_dir::{DirArg, PeerDir, is_in_use};
 use observer::slots;
 use observer::stored_state::newest_state;
+use observer::tally::Outcome;
 use serde_json::json;
 
 use crate::peer::duty;
@@ -296,7 +297,7 @@ impl Signer {
                 id.short()
             );
         }
-        if open.yes > open.needed {
+        if open.tally.outcome == Outcome::Accepted {
             tracing::warn!(
                 "the amendment had enough votes, so a record that is being decided may still pass it; see `murmur status` after this round"
             );

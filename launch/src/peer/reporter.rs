@@ -657,8 +657,10 @@ impl Reporter {
                 .member(&id)
                 .is_some_and(|one| one.missed_rounds < IDLE_ROUNDS)
         };
+        let margins = self.outlook.as_ref().and_then(|outlook| outlook.margins);
         // The rounds that a peer catches up with say nothing about the speed.
         if is_idle
+            || margins.is_some_and(|margins| margins.spare_validators < 0)
             || node.model.is_none()
             || self.checkup.is_stuck()
             || health.cause == Cause::Stalled

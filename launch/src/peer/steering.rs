@@ -251,15 +251,8 @@ impl Voter {
             let agreeing = voters.iter().filter(|(id, _)| open.ballots.get(id) == Some(&yes));
             agreeing.map(|(_, weight)| weight).sum::<u64>() as f64 / total.max(1) as f64
         };
-        // The tally is that of the group in which the amendment is furthest from passing.
-        let mut groups = chain.deciders(first).groups(amendment);
-        // Each new validator is a group by itself. It is named among the awaited members, and shows in the tally only if it refuses.
-        let nominees = chain.validators().map_or_else(Vec::new, |all| all.nominees(amendment));
-        groups.retain(|group| share(group, false) > 0.0 || !group.iter().any(|(id, _)| nominees.contains(id)));
-        let voters = groups
-            .into_iter()
-            .min_by(|one, other| share(one, true).total_cmp(&share(other, true)))
-            .unwrap_or_default();
+        // The shares leave out new validators, which the tally names.
+        let voters = chain.deciders(first).weights();
         let due = self.outbox.has_wish(open.id).then_some(0).or(followed);
         let refusal = self.checks.get(&open.id).and_then(|check| check.refusal.as_ref());
         let mut shown = OpenAmendment::default();

@@ -188,12 +188,14 @@ fn visit(home: &Path, host: &str) {
 
     signal(&founder, Signal::STOP);
     shows(&browser, "#health", "The run waits for its validators.");
+    browser.until("return !document.getElementById('end').textContent.includes('left')");
     suits_a_visitor(&browser);
     signal(&founder, Signal::CONT);
 
     must("propose --dir a --yes --json --reason enough --set end_tokens=1");
     shows(&browser, "#health", "The run has ended after");
     shows(&browser, "#end", "100%, with");
+    shows(&browser, "#over", "murmur status");
     browser.until("return document.getElementById('join').hidden");
     suits_a_visitor(&browser);
     let shares = String::from_utf8(murmur(home, &["payout", "--dir", "b"]).stdout).unwrap();

@@ -39,13 +39,13 @@ function term(id, ...sentences) {
 /** @param {{ text: string, chain: string, token: string }[] | null} pay */
 function offers(pay) {
   at("about-pay").parentElement.hidden = !pay;
-  const offer = ({ text, chain, token }) => [make("strong", {}, make("bdi", {}, text)), " The token is ", make("code", {}, token), ` on chain ${chain}. `];
+  const offer = ({ text, chain, token }) => [make("strong", {}, make("bdi", {}, text)), " The token is ", make("code", { class: "address" }, token), ` on chain ${chain}. `];
   const check = ["A member has announced this, and ", make("code", {}, "murmur payout check --rpc URL"), " verifies it."];
   refresh(at("about-pay"), ...(pay?.length ? [...pay.flatMap(offer), ...check] : ["Members earn points for their work. No offer of money is announced."]));
 }
 
 // Says what the run trains, on which text, and what a computer needs.
-function about({ about: run, sets, pay, seats, leaders, margins, is_trained }) {
+function about({ about: run, sets, pay, seats, leaders, margins, is_trained, status }) {
   at("about").hidden = !run;
   if (!run) return;
   const { decoder } = run, count = (number, noun) => `${whole.format(number)} ${noun}${number === 1 ? "" : "s"}`;
@@ -68,16 +68,17 @@ function about({ about: run, sets, pay, seats, leaders, margins, is_trained }) {
   at("about-needs").parentElement.hidden = is_trained;
   offers(pay);
   term("about-seats", seats);
-  term("about-leaders", leaders, margins);
+  term("about-leaders", leaders, status.round ? margins : null);
 }
 
 /** @param {object} view */
 function join({ status: { ticket }, may_join, is_private, is_trained, join_options, headline, pay, own }) {
+  at("over").hidden = !is_trained || Boolean(own);
   at("private").hidden = !is_private || is_trained;
   at("join").hidden = is_private || !may_join || (is_trained && (!ticket || headline.state === "bad"));
   at("join-head").textContent = is_trained ? "Get the model" : "Join this run";
   let how = "Install Murmur, then run this on a computer that has what the run needs:";
-  if (is_trained) how = "Nobody trains or earns any more. Install Murmur, then run this to fetch the final model:";
+  if (is_trained) how = "Install Murmur, then run this to fetch the final model:";
   at("join-how").textContent = ticket ? how : "This page has no ticket at the moment. Come back later, or ask a member for one.";
   at("command").parentElement.hidden = at("more").hidden = !ticket;
   at("to-join").hidden = !ticket || is_private || is_trained || Boolean(own);
