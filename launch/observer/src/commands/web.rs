@@ -16,6 +16,7 @@
 
 mod audience;
 mod feed;
+mod headline;
 mod metrics;
 mod view;
 mod visitors;

@@ -8,6 +8,7 @@ use coordinatorless::types::{Hash, PeerId, RunId};
 use serde::Serialize;
 
 use super::audience::{Admission, Audience};
+use super::headline::{Headline, own_headline};
 use super::visitors;
 use crate::about::About;
 use crate::amendments::{Motion, OpenAmendment, PassedAmendment};
@@ -18,7 +19,7 @@ use crate::names::short_ids;
 use crate::next_steps::NextStep;
 use crate::output::count;
 use crate::pay::Pay;
-use crate::peer_view::{Activity, PeerView};
+use crate::peer_view::PeerView;
 use crate::sets::SetStatus;
 use crate::validators::tolerance;
 
@@ -50,25 +51,6 @@ pub struct PageView {
     losses: Option<HeldOutLosses>,
     open: Vec<OpenView>,
     own: Option<OwnView>,
-}
-
-/// The first sentences of the page.
-#[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub struct Headline {
-    pub state: Mood,
-    pub text: String,
-}
-
-/// Chooses the colour of a [`Headline`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Mood {
-    Healthy,
-    #[default]
-    Waiting,
-    Bad,
-    Stopped,
-    Ended,
 }
 
 /// The fields of a [`Status`] that describe the run.
@@ -183,18 +165,6 @@ impl PageView {
             losses.sets.retain(|name, _| name == MAIN);
         }
     }
-}
-
-fn own_headline(peer: &PeerView) -> Headline {
-    let (text, is_problem) = peer.headline(now());
-    let state = match peer.activity() {
-        _ if is_problem => Mood::Bad,
-        Activity::Ended => Mood::Ended,
-        Activity::Stopped => Mood::Stopped,
-        _ if peer.status.as_ref().is_some_and(Status::is_healthy) => Mood::Healthy,
-        _ => Mood::Waiting,
-    };
-    Headline { state, text }
 }
 
 fn leaders(peer: &PeerView) -> Option<String> {

@@ -5,7 +5,7 @@
 
 use serde_json::{Value, json};
 
-use super::view::{Headline, Mood};
+use super::headline::{Headline, Mood};
 use crate::amendments::AmendmentEvent;
 use crate::events::{Diagnosed, Event};
 use crate::health::Cause;
