@@ -8,8 +8,10 @@ mod values;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use coordinatorless::chain::amendments::Amendment;
+use coordinatorless::names::Names;
 use coordinatorless::types::Round;
 use observer::amendments::{Amendments, Motion};
+use observer::names::named;
 use observer::output::usage;
 
 use self::consequences::Change;
@@ -120,7 +122,8 @@ pub fn run(args: &ProposeArgs) -> Result<()> {
         lines.push("if it passes, the open amendments of other members lapse".to_owned());
     }
     eprintln!("Amendment {} to the run {}:", id.short(), first.name);
-    lines.iter().for_each(|line| eprintln!("  {line}"));
+    let names = Names::read(dir.path());
+    lines.iter().for_each(|line| eprintln!("  {}", named(line, &names)));
     signer.warn_of_duty(&motion);
     if !args.yes && !confirm("Propose this, and vote for it?", "to propose this, add --yes")? {
         bail!("nothing was proposed");

@@ -30,6 +30,7 @@ use observer::events::now;
 use observer::outbox::Outbox;
 use observer::output::describe;
 use observer::stored_state::keep_gathered;
+use observer::tally::Tally;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -264,15 +265,8 @@ impl Voter {
             let agreeing = voters.iter().filter(|(id, _)| open.ballots.get(id) == Some(&yes));
             agreeing.map(|(_, weight)| weight).sum::<u64>() as f64 / total.max(1) as f64
         };
-        // The tally is that of the group in which the amendment is furthest from passing.
-        let mut groups = chain.deciders(first).groups(amendment);
-        // Each new validator is a group by itself. It is named among the awaited members, and shows in the tally only if it refuses.
-        let nominees = chain.validators().map_or_else(Vec::new, |all| all.nominees(amendment));
-        groups.retain(|group| share(group, false) > 0.0 || !group.iter().any(|(id, _)| nominees.contains(id)));
-        let voters = groups
-            .into_iter()
-            .min_by(|one, other| share(one, true).total_cmp(&share(other, true)))
-            .unwrap_or_default();
+        // The shares leave out new validators, which the tally names.
+        let voters = chain.deciders(first).weights();
         let due = self.outbox.has_wish(open.id).then_some(0).or(followed);
         let refusal = self.checks.get(&open.id).and_then(|check| check.refusal.as_ref());
         let mut shown = OpenAmendment::default();
@@ -280,6 +274,7 @@ impl Voter {
         shown.motion = Motion::new(about, &amendment.set, amendment.restore, settings);
         (shown.earliest, shown.expires) = (amendment.earliest.0, amendment.expires.0);
         (shown.yes, shown.no, shown.needed) = (share(&voters, true), share(&voters, false), part as f64 / of as f64);
+        shown.tally = Tally::of(chain, first, amendment, &open.ballots, &self.setup.keys.id());
         shown.votes_at = due.filter(|_| vote.is_none()).map(|at| self.began.1 + at as f64 / 1e6);
         (shown.vote, shown.refusal) = (vote, refusal.map(|(reason, _)| reason.clone()));
         shown
