@@ -153,3 +153,29 @@ fn an_amendment_takes_the_members_that_status_shows_in_the_first_round() {
     refused(home, &words(&propose), 2, &["stewards", "inviters", "add --yes"]);
     assert_eq!(report(home, "status --dir a")["round"], 0);
 }
+
+#[test]
+fn an_applicant_knows_its_place_and_gets_the_seat_of_a_barred_member() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    run_file(home, "full", RUN);
+    let mut a = up(home, "a", &words("new run.toml --open --set max_members=2"));
+    let ticket = says(home, "a", "Others can join with: murmur join ");
+    let points = |name: &str| Status::read(&home.join(name)).map_or(0, |status| status.me.points);
+    let mut b = up(home, "b", &["join", &ticket, "--name", "spam"]);
+    until(home, "b has the seat", 90, || points("b") > 0);
+    let mut c = up(home, "c", &["join", &ticket]);
+    // Each of the two may displace the other, if a busy machine has distorted their test.
+    let place = |name: &str| report(home, &format!("status --dir {name}"))["outlook"]["standing"]["queue_place"] == 1;
+    wait(home, "c", &["round>=1"]);
+    until(home, "one of them waits", 90, || place("b") || place("c"));
+    assert!(status_says(home, "a", &["room for 2 members, and has 0 free seats"]));
+
+    report(home, "propose --dir a --yes --reason test --bar spam");
+    assert_eq!(ends_within(&mut b.0, 90), Some(3), "{}", said(home, "b"));
+    until(home, "c has the seat", 90, || points("c") > 0);
+    report(home, "propose --dir a --yes --reason test --end");
+    for (name, peer) in [("c", &mut c), ("a", &mut a)] {
+        assert_eq!(ends_within(&mut peer.0, 90), Some(0), "{}", said(home, name));
+    }
+}

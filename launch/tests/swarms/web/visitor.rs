@@ -125,6 +125,7 @@ fn visit(home: &Path, host: &str) {
     shows(&browser, "#about-model", "parameters");
     shows(&browser, "#about-needs", "of disk");
     shows(&browser, "#about-pay", "No offer of money");
+    shows(&browser, "#about-seats", "free seats");
     shows(&browser, "#about-leaders .name", "ada");
     shows(&browser, "#command", "murmur join murmur2");
     shows(&browser, "#ledger-rows", "begins with the first round");

@@ -41,6 +41,8 @@ pub struct PageView {
     about: Option<About>,
     /// The offers of money. Absent for people who cannot earn any.
     pay: Option<Vec<Pay>>,
+    /// Says how many further members an open run has room for.
+    seats: Option<String>,
     /// Names the validators or the stewards.
     leaders: Option<String>,
     /// Says how the validators are doing.
@@ -120,6 +122,7 @@ impl PageView {
         // A stopped peer does not know which amendments are still open.
         let open = peer.amendments.open.iter().filter(|_| may_join && peer.is_live);
         let margins = peer.outlook.as_ref().and_then(|outlook| outlook.margins);
+        let seats = peer.outlook.as_ref().and_then(|outlook| outlook.standing.seats);
         let is_trained = peer.trained_round().is_some();
         let mut view = Self {
             may_join,
@@ -143,6 +146,7 @@ impl PageView {
             progress: Progress::of(peer),
             about: peer.about.clone(),
             pay: may_join.then(|| Pay::read(&peer.dir)),
+            seats: seats.map(|seats| seats.in_words()),
             leaders: leaders(peer),
             margins: margins.filter(|_| !is_trained).map(|margins| margins.in_words()),
             sets: peer.sets.clone(),
