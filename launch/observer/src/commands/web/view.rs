@@ -146,7 +146,7 @@ impl PageView {
             progress: Progress::of(peer),
             about: peer.about.clone(),
             pay: may_join.then(|| Pay::read(&peer.dir)),
-            seats: seats.map(|seats| seats.in_words()),
+            seats: seats.filter(|_| may_join).map(|seats| seats.in_words()),
             leaders: leaders(peer),
             margins: margins.filter(|_| !is_trained).map(|margins| margins.in_words()),
             sets: peer.sets.clone(),
