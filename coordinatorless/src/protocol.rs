@@ -484,6 +484,16 @@ impl State {
         }
     }
 
+    /// Forgets a logged commit whose accumulator is not among the `stored` ones, so that this peer trains anew. It could not open
+    /// that round. With sums by slice, a second commit would be an offence.
+    pub(crate) fn with_accumulators(mut self, stored: &[Hash]) -> Self {
+        if self.ctx.view().slicing().is_none() {
+            self.logged_commits
+                .retain(|commit| stored.contains(&commit.accumulator_after));
+        }
+        self
+    }
+
     /// Takes the [`Self::own_matches`] from before a restart.
     pub(crate) fn recalling(mut self, matches: Vec<Verdict>) -> Self {
         matches.into_iter().for_each(|verdict| self.audits.on_verdict(verdict));

@@ -23,6 +23,7 @@ use super::context::{Context, Next, NodeConfig, NodeError};
 use super::disk::loans::Loans;
 use super::disk::matches;
 use super::disk::restore::{agreed_config, has_moved, read_chain, restore_files};
+use super::disk::storage::hash_in_name;
 use super::disk::storage::{SnapshotOutcome, Storage, own_files};
 use super::exchange::fetch::{FetchOutcome, Fetcher};
 use super::exchange::refusals::Refusals;
@@ -362,6 +363,11 @@ impl Driver {
         let lost = begun && chain.member(&keys.id()).is_some() && store.wal_was_lost()?;
         let wal = if lost { None } else { Some(store.wal_entries()?) };
         let linger = Linger::new(chain.has_ended(&config.run) && chain.ledger.get(&keys.id()).is_some());
+        let accumulators = Vec::from_iter(config.accumulators.iter().filter_map(|(_, file)| hash_in_name(file)));
+        // Validators may still fetch the last round's opening, for which a leaver stays.
+        if let Some(newest) = accumulators.last() {
+            net.auditors().watch(*newest);
+        }
         let state = State::new(Setup {
             config: config.run.clone(),
             keys: keys.clone(),
@@ -378,6 +384,7 @@ impl Driver {
         .standing_by(builder.stands_by)
         .going_on_alone(builder.goes_on_alone)
         .voting_without_log(builder.votes_without_log)
+        .with_accumulators(&accumulators)
         .recalling(matches::read(&store)?)
         .waiting(builder.lobby.is_waiting());
         let has_ended = state.chain().has_ended(&config.run);

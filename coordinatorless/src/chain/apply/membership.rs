@@ -7,6 +7,7 @@ use crate::chain::membership::members::{Member, MemberStatus};
 use crate::chain::membership::votes::NOMINAL_WEIGHT;
 use crate::chain::money::vesting;
 use crate::chain::open::places::SignedApplication;
+use crate::chain::outcome::Outcome;
 use crate::notice::Notice;
 use crate::types::*;
 
@@ -129,18 +130,26 @@ impl Transition<'_> {
         changes: &[&Change],
     ) {
         let results = applications.filter(|_| is_test);
+        let is_changed = |id: &PeerId| changes.iter().any(|change| change.member() == Some(*id));
         self.ask(|run, owners| {
             owners.strangers.take_applications(run, is_test, applications);
             owners.strangers.grant_waivers(run);
-            owners.strangers.evict_untested(run, results.is_some())
-        });
-        self.ask(|run, owners| {
+            let untested = owners.strangers.untested(run, results.is_some());
             if let Some(results) = results {
-                let is_changed = |id: &PeerId| changes.iter().any(|change| change.member() == Some(*id));
                 owners.strangers.enqueue(run, results, is_changed);
             }
-            owners.strangers.admit_queued(run, results.unwrap_or_default())
+            owners.strangers.put_first(run, &untested);
+            untested.into_iter().map(Outcome::Evicted).collect()
         });
+        self.ask(|run, owners| owners.strangers.admit_queued(run, results.unwrap_or_default()));
+        // A former member may wait until the end, and its points must reach the address that it names now.
+        for one in results.unwrap_or_default() {
+            let (id, join) = (one.applicant, &one.application.join);
+            let has_account = self.next.ledger.get(&id).is_some_and(|old| old.signer == join.signer);
+            if has_account && self.next.strangers.place_in_queue(&id).is_some() {
+                self.next.ledger.set_addresses(id, &join.payout_address, join.signer);
+            }
+        }
     }
 
     /// Removes the members that amendments have barred.

@@ -21,7 +21,6 @@ use std::cmp::Reverse;
 use super::{Strangers, is_seasoned};
 use crate::chain::checks::lottery::{Proof, WINNERS};
 use crate::chain::membership::admission::check_joiner;
-use crate::chain::outcome::Outcome;
 use crate::chain::view::RunView;
 use crate::chain::violation::{RuleViolation, require};
 pub use crate::types::admission::{Application, SignedApplication};
@@ -193,8 +192,8 @@ impl Strangers {
         }
     }
 
-    /// Evicts the newcomers that have neither a result nor a vote.
-    pub(in crate::chain) fn evict_untested(&self, run: RunView<'_>, ends_test: bool) -> Vec<Outcome> {
+    /// Returns the newcomers that have neither a result nor a vote, and are evicted for that.
+    pub(in crate::chain) fn untested(&self, run: RunView<'_>, ends_test: bool) -> Vec<PeerId> {
         // A key that has joined for a waiver may not get one, and the next test may be far off.
         let is_strict = ends_test || !run.is_idle();
         let is_unfounded = |id: &PeerId| {
@@ -202,7 +201,6 @@ impl Strangers {
             !run.votes.is_voter(id) && self.tested.of(id) == 0 && is_due()
         };
         let (unfounded, others): (Vec<PeerId>, Vec<PeerId>) = run.members.active().partition(is_unfounded);
-        let evicted = unfounded.into_iter().filter(|_| !others.is_empty());
-        evicted.map(Outcome::Evicted).collect()
+        unfounded.into_iter().filter(|_| !others.is_empty()).collect()
     }
 }

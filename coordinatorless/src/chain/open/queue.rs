@@ -4,7 +4,7 @@
 //! gives its free places to the first keys in the queue, without a further request. If such a key has gone, it is evicted like any
 //! absent member, and the next one follows.
 //!
-//! A key keeps its place in the queue by taking every test. So the queue is no longer than a record's list of results, and the keys of one
+//! A key keeps its place in the queue by taking every test. So the queue is at most a record's list of results and the run's members, and the keys of one
 //! machine share that machine's work in the queue too.
 //!
 //! One exception breaks the order: an applicant displaces a newcomer that has shown at most half its work in the same test. Otherwise one
@@ -57,6 +57,25 @@ impl Strangers {
                 None if run.members.is_active(&id) || changes(&id) => {}
                 None => self.queue.push((id, join)),
             }
+        }
+    }
+
+    /// Puts these members ahead of all waiting applicants, if there are any. They lose their places only for lack of a result, which
+    /// a restart or a pause can cause.
+    pub(in crate::chain) fn put_first(&mut self, run: RunView<'_>, untested: &[PeerId]) {
+        let entry = |id: &PeerId| {
+            let (member, account) = (run.members.get(id)?, run.ledger.get(id)?);
+            let join = Join {
+                slot: run.agreed.next_slot(),
+                vrf_key: member.vrf_key,
+                signer: account.signer,
+                payout_address: account.address.clone(),
+                guest: None,
+            };
+            Some((*id, join))
+        };
+        if !self.queue.is_empty() {
+            self.queue.splice(..0, untested.iter().filter_map(entry));
         }
     }
 

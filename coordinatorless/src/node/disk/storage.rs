@@ -282,6 +282,6 @@ pub(in crate::node) fn own_files(config: &NodeConfig, store: &Store) -> Vec<(Has
 }
 
 /// Reads the hash that is the name of this file.
-pub(super) fn hash_in_name(file: &Path) -> Option<Hash> {
+pub(in crate::node) fn hash_in_name(file: &Path) -> Option<Hash> {
     Hash::from_hex(file.file_name()?.to_str()?)
 }

@@ -152,8 +152,33 @@ fn a_key_whose_result_has_expired_keeps_its_turn_through_another_test() {
     while !run.awaits_test(2) {
         run.step(Vec::new(), Vec::new());
     }
-    assert_eq!(run.line(), [None, Some(1), Some(2)]);
+    assert_eq!(run.line(), [Some(1), Some(2), Some(3)]);
     run.call_test();
-    run.show(&[(2, 4.0), (3, 6.0)]);
-    assert_eq!(run.line(), [None, SEATED, Some(1)]);
+    run.show(&[(1, 4.0), (2, 5.0), (3, 6.0)]);
+    assert_eq!(run.line(), [SEATED, Some(1), Some(2)]);
+}
+
+#[test]
+fn a_newcomer_that_misses_a_test_is_next_in_the_queue() {
+    let mut run = with_queue();
+    run.call_test();
+    run.show(&[(2, 5.0), (3, 4.0)]);
+    assert_eq!(run.line(), [Some(1), SEATED, Some(2)]);
+    assert!(run.awaits_test(1));
+}
+
+#[test]
+fn a_former_member_changes_its_payout_address_from_the_queue() {
+    let mut run = with_queue();
+    run.step(Vec::new(), Vec::new());
+    run.evict_absent(1);
+    run.call_test();
+    let mut moved = run.application(1, 4.0);
+    moved.application.join.payout_address = "elsewhere".into();
+    moved.signature = run.keys[1].sign(&moved.application.body()).signature;
+    let mut results = vec![moved, run.application(2, 4.0)];
+    results.sort_by_key(|one| one.applicant);
+    run.advance(&run.results(results));
+    assert_eq!(run.line(), [Some(1), SEATED, None]);
+    assert_eq!(run.chain.ledger.get(&run.id(1)).unwrap().address, "elsewhere");
 }
