@@ -223,7 +223,9 @@ impl<'a> Draft<'a> {
         journal.choose(args.again)?;
         let earlier = journal.entry().and_then(|entry| entry.price);
         // A question would stop scripts.
-        if self.present(dir, earlier, key.address())? && std::io::stderr().is_terminal() {
+        let is_doubtful = self.present(dir, earlier, key.address())?;
+        // A budget always fits its price, even with a digit too many.
+        if (is_doubtful || (args.budget.is_some() && earlier.is_none())) && std::io::stderr().is_terminal() {
             complain(&format!(
                 "the offer is sent in {} seconds; Ctrl-C stops it",
                 TIME_TO_STOP.as_secs()

@@ -61,11 +61,12 @@ struct Due {
 }
 
 impl Due {
-    /// `settled`, `signed` and `earned` are the member's points, and `stated` is the sum of all members' signed ones.
-    fn of(offer: &AnnouncedOffer, [settled, signed, earned]: [u128; 3], stated: u128) -> Self {
+    /// The array has the member's points: those that were paid, stated when the offer was announced, signed, and earned. `stated` is
+    /// the sum of all members' signed ones. The announced amount is for the points after the announcement.
+    fn of(offer: &AnnouncedOffer, [settled, announced, signed, earned]: [u128; 4], stated: u128) -> Self {
         let between = |from: u128, to: u128| cost(to, offer.price).saturating_sub(cost(from, offer.price));
         Self {
-            claimable: between(settled, signed).min(offer.amount),
+            claimable: between(settled, announced) + between(settled.max(announced), signed).min(offer.amount),
             later: between(settled.max(signed), earned).min(offer.amount),
             is_covered: between(offer.points, stated) <= offer.amount,
         }
@@ -75,20 +76,20 @@ impl Due {
         let points_at = |round: Round| ledger_at_statement(dir, round).map(|ledger| ledger.points_of(me));
         let seen = Settled::read(dir.path()).unwrap_or_default().0;
         let seen = seen.into_iter().find(|(other, _)| other.has_contract_of(offer));
-        let settled = match seen {
-            Some((_, points)) => points,
-            None if offer.points == 0 => 0,
-            None if offer.since == 0 => {
+        let seen = seen.map(|(_, points)| points);
+        let announced = match (offer.points, offer.since) {
+            (0, _) => 0,
+            (_, 0) => {
                 let own = all.present.first_points.iter().find(|one| one.member == me);
                 own.map_or(0, |one| one.points)
             }
-            None => points_at(Round(offer.since))?,
+            (_, since) => points_at(Round(since)).or_else(|error| seen.ok_or(error))?,
         };
         let newest = all.statements().pop().map(|signed| &signed.statement);
         let signed = newest.map_or(Ok(0), |statement| points_at(statement.round))?;
         Ok(Self::of(
             offer,
-            [settled, signed, earned],
+            [seen.unwrap_or(announced), announced, signed, earned],
             newest.map_or(0, |statement| statement.points),
         ))
     }
@@ -163,10 +164,12 @@ mod tests {
             let due = Due::of(&offer, own, stated);
             (due.claimable, due.later, due.is_covered)
         };
-        assert_eq!(due([1, 4, 7], 500), (8, 7, true));
-        assert_eq!(due([4, 4, 4], 501), (0, 0, false));
+        assert_eq!(due([1, 1, 4, 7], 500), (8, 7, true));
+        assert_eq!(due([4, 0, 4, 4], 501), (0, 0, false));
         // The contract knows a later statement than this peer.
-        assert_eq!(due([6, 4, 8], 200), (0, 5, true));
-        assert_eq!(due([0, 900, 900], 900), (1000, 0, false));
+        assert_eq!(due([6, 0, 4, 8], 200), (0, 5, true));
+        assert_eq!(due([0, 0, 900, 900], 900), (1000, 0, false));
+        // A late announcement names only the money that is left.
+        assert_eq!(due([0, 80, 900, 900], 900), (1200, 0, false));
     }
 }

@@ -4,6 +4,7 @@ use alloy_sol_types::SolCall;
 use anyhow::{Result, bail};
 use chrono::DateTime;
 use clap::Args;
+use coordinatorless::evm::Address;
 
 use super::accepted::AllSeries;
 use super::contract::Contract;
@@ -17,8 +18,8 @@ use crate::peer_dir::PeerDir;
 pub struct RefundArgs {
     #[command(flatten)]
     contract: ContractArgs,
-    /// Also take back the money for signed points that the contract has not heard of.
-    #[arg(long)]
+    /// Also take back the money for signed points that the contract has not heard of. It needs the contract's address.
+    #[arg(long, requires = "contract")]
     leave_unpaid: bool,
     #[command(flatten)]
     send: SendArgs,
@@ -45,6 +46,13 @@ pub fn run(args: &RefundArgs) -> Result<()> {
 /// Refuses while a statement in `all` would give members some of the money.
 fn refund(args: &RefundArgs, dir: &PeerDir, all: Option<&AllSeries>, contract: &Contract) -> Result<()> {
     let (funds, left, json) = (contract.funds()?, contract.unearned()?, args.contract.node.json);
+    let sponsor = Address(contract.node().ask(contract.address, &sponsorCall {})?.into());
+    if !contract.is_named && args.send.key()?.is_some_and(|key| key.address() != sponsor) {
+        eprintln!(
+            "This contract returns its money to {sponsor}, and not to your account. To refund it all the same, name its address."
+        );
+        return report(&[], &[], json);
+    }
     let amount = funds.token.amount(left);
     if left == 0 {
         eprintln!(
@@ -70,7 +78,6 @@ fn refund(args: &RefundArgs, dir: &PeerDir, all: Option<&AllSeries>, contract: &
             date(due)
         );
     }
-    let sponsor = contract.node().ask(contract.address, &sponsorCall {})?;
     let calls = [Call {
         what: format!("Return {amount} to the sponsor {sponsor}"),
         to: contract.address,
