@@ -13,6 +13,7 @@
 pub mod advice;
 pub mod alone;
 pub mod card;
+mod crowd;
 mod efficiency;
 pub mod ends;
 pub mod expected;

@@ -8,7 +8,6 @@ use toml::{Table, Value};
 
 use super::setting::{Amended, is_default, settings};
 use super::{ConfigError, DEFINED, PROTOCOL, RunConfig, one_line, read_table};
-use crate::chain::members::MAX_MEMBERS;
 use crate::notice::printable;
 use crate::types::PeerId;
 
@@ -57,9 +56,9 @@ settings! {
         #[serde(skip_serializing_if = "is_default")]
         pub audit_steps: u64 = 0, within 0..=1 << 20, amended ByHand, acts always;
         /// Strangers wait in a queue while an open run has this many members. The holders of a pass do not wait.
-        /// With 0, only the room in a record limits the members.
+        /// The room in a record limits the members too, and with 0 nothing else does.
         #[serde(skip_serializing_if = "is_default")]
-        pub max_members: usize = 0, within 0..=MAX_MEMBERS, amended ByHand, acts always;
+        pub max_members: usize = 0, within 0..=1 << 16, amended ByHand, acts always;
         /// One line for all members and visitors, such as the run's purpose. It changes no rule.
         #[serde(skip_serializing_if = "is_default")]
         pub notice: String = String::new(),

@@ -5,7 +5,6 @@
 mod growth;
 
 use anyhow::Result;
-use coordinatorless::chain::max_members;
 use coordinatorless::chain::slices::SUMMERS;
 use coordinatorless::config::RunConfig;
 use observer::output::{Bytes, count, thousands, time};
@@ -13,14 +12,13 @@ use observer::validators::{FEWEST_SAFE, tolerance};
 use serde::Serialize;
 
 pub(super) use self::growth::Growth;
-use super::Forecast;
 use super::expected::Machine;
 use super::line::Line;
 use crate::peer::resources::capacity::disk_with;
-use crate::run_file::{RunPlan, two_digits};
+use crate::run_file::two_digits;
 
 /// The founder gets a warning if the audits make the run longer by this share.
-const MUCH_LONGER: f64 = 0.25;
+pub(super) const MUCH_LONGER: f64 = 0.25;
 
 /// The figures for one validator. Steps and bytes are those of one round.
 #[derive(Clone, Debug, Serialize)]
@@ -157,44 +155,6 @@ impl ValidatorForecast {
             ));
         }
         all
-    }
-}
-
-impl Forecast {
-    /// Returns the forecast for the most members that the validators can audit and carry, beginning with those of this forecast.
-    /// A larger crowd must neither reach the run's end later, nor a loss. It is at most twice as large, because the validators'
-    /// lines and disks grow with it.
-    ///
-    /// # Errors
-    /// The run's settings are not valid (exit code 2).
-    pub fn largest_crowd(&self, plan: &RunPlan, machine: &Machine) -> Result<Self> {
-        let config = plan.draft()?;
-        let room = max_members(config.storage.max_contribution_bytes);
-        let days_to_loss = |one: &Self| one.days.zip(one.token_factor).map(|(days, factor)| days * factor);
-        let is_carried = |one: &Self| {
-            let audits_keep_up = |of: &ValidatorForecast| of.extra_time.is_none_or(|share| share < MUCH_LONGER);
-            one.validators.as_ref().is_some_and(audits_keep_up)
-                && one.meets_deadline
-                && one.secs_within_deadline() <= config.timing.collect_secs
-        };
-        for quarters in (5..=8).rev() {
-            let crowd = Self::of(plan, (self.members * quarters).div_ceil(4).min(room), machine)?;
-            if is_carried(&crowd) && crowd.days <= self.days && days_to_loss(&crowd) <= days_to_loss(self) {
-                return Ok(crowd);
-            }
-        }
-        Ok(self.clone())
-    }
-
-    /// Says what happens once this many members have come.
-    pub fn limit_in_words(&self) -> Option<String> {
-        let of = self.validators.as_ref()?;
-        Some(format!(
-            "The run admits up to {} (max_members), and further applicants wait in a queue. With so many, a validator needs {}, and up to {} of disk.",
-            count(self.members as u64, "member"),
-            of.line,
-            Bytes(of.disk_bytes)
-        ))
     }
 }
 

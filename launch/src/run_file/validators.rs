@@ -130,7 +130,7 @@ mod tests {
             ("validators=4", "murmur propose --set validators="),
             ("validators=['self', 'ab12']", "once they have joined"),
             ("audit_steps=many", "expected a whole number"),
-            ("max_members=2000", "max_members"),
+            ("max_members=100000", "max_members"),
             ("stewards=self", "not independent"),
             ("membership.on_quorum_loss=regroup", "never forks"),
             ("rewards.vesting_rounds=20", "let points wait longer"),
