@@ -27,6 +27,7 @@ impl Seats {
 
     pub fn in_words(&self) -> String {
         let queue = match self.waiting {
+            0 if self.free == 0 => " A newcomer waits in a queue.".to_owned(),
             0 => String::new(),
             waiting => format!(" Its queue has {}.", count(waiting as u64, "applicant")),
         };

@@ -26,6 +26,8 @@ const REASON: &str = "seats the invited owners";
 /// A new member's name arrives a moment after it has joined. The user hears of a member without one after this time.
 const NAMING_TIME: Duration = Duration::from_secs(5);
 
+/// The question to the user is repeated after this time, because the lines of the rounds push it out of sight.
+const ASKING_PAUSE: Duration = Duration::from_secs(30);
 /// The advice for a user who is about to confirm the owners.
 pub const COMPARE_IDS: &str = "Anybody can choose any name, so ask each owner whether its peer shows this id.";
 
@@ -74,6 +76,7 @@ pub(super) struct Host {
     news_since: Option<Instant>,
     /// Whether the user was asked about these candidates, and has not confirmed them yet.
     is_asking: bool,
+    told_at: Instant,
     failure: Option<String>,
 }
 
@@ -87,6 +90,7 @@ impl Host {
             told: Default::default(),
             news_since: None,
             is_asking: false,
+            told_at: Instant::now(),
             failure: None,
         }
     }
@@ -137,7 +141,7 @@ impl Host {
                 quoted(self.dir.path())
             )),
             None => self.progress.line(&format!(
-                "The run awaits {awaited}. Send the next line only to their owners, who add --name NAME. The line to post follows once they are named.\nEach owner joins with: {}\n{}",
+                "The run awaits {awaited}. Send the next line only to their owners, who add --name NAME --payout-address ADDRESS. The line to post follows once they are named.\nEach owner joins with: {}\n{}",
                 owners_command(&ticket.with_pass(&invitation), &self.dir.own_settings()?),
                 terms_in_words(invitation.pass(), chain, config)
             )),
@@ -159,10 +163,15 @@ impl Host {
             (self.told, self.news_since) = (present, None);
             self.is_asking = candidates.len() == awaited;
             must_be_awaited(&candidates, awaited, &self.dir)?;
+            self.told_at = Instant::now();
             self.tell(&candidates, awaited);
         } else if self.is_asking && has_keyboard() && typed_line().is_some_and(|line| is_yes(&line)) {
             propose(&candidates, chain, config, &self.dir)?;
             self.is_asking = false;
+        } else if self.is_asking && has_keyboard() && self.told_at.elapsed() > ASKING_PAUSE {
+            self.told_at = Instant::now();
+            self.progress
+                .head("The owners still wait. To name them as validators, type yes and press Enter.");
         }
         Ok(())
     }

@@ -117,7 +117,10 @@ pub fn run(args: &WebArgs) -> Result<()> {
             eprintln!("The end of this address is a secret, because the page has the run's ticket. --public shows a page to others.");
         } else {
             println!("http://{address}");
-            eprintln!("Others open port {} of this machine's name or address.", address.port());
+            match address.ip().is_loopback() {
+                true => eprintln!("Only this machine reaches that address, so others need a proxy on it."),
+                false => eprintln!("Others open port {} of this machine's name or address.", address.port()),
+            }
         }
         if args.public && !args.ticket {
             eprintln!("Visitors get a ticket and samples of the text only if the run is open. For a run among friends, --ticket shows them too.");

@@ -6,6 +6,7 @@ use std::path::Path;
 use anyhow::Result;
 use observer::end::RunEnded;
 use observer::output::{Progress, quoted, ruined};
+use observer::pay::Pay;
 use observer::peer_dir::{PeerDir, free_disk};
 
 use super::invocation::{Invocation, Mode};
@@ -38,7 +39,14 @@ pub fn tell(peer: &PeerDir, invocation: &Invocation, outcome: Result<()>) -> Res
         // A script must not export an earlier model as the run's result.
         Some(end) if end.model_root.is_none() => anyhow::bail!("{}", end.in_words()),
         Some(end) if end.ruin.is_some() => return Err(ruined(end.in_words())),
-        Some(end) => progress.line(&end.in_words()),
+        Some(end) => {
+            progress.line(&end.in_words());
+            if !Pay::read(folder).is_empty() {
+                progress.line(&format!(
+                    "A sponsor pays for points. To claim your money, or with --all that of all members: murmur payout claim --rpc URL --send --key-file FILE --dir {dir}"
+                ));
+            }
+        }
         None => {
             let repairs = observer::repairs::of_peer(folder)
                 .map(|text| text + " ")

@@ -71,7 +71,7 @@ fn claim(args: &ClaimArgs, dir: &PeerDir, all: &AllSeries, contract: &mut Contra
         );
     } else if !json {
         println!(
-            "Nobody named here has points after round {} that the contract has not paid.",
+            "Nobody was paid, because nothing is due: the contract has paid for the claimed points up to its statement of round {}, or there were none. Later points can be claimed once they are final.",
             contract.round()
         );
         return Ok(());
