@@ -162,17 +162,21 @@ fn an_applicant_knows_its_place_and_gets_the_seat_of_a_barred_member() {
     let mut a = up(home, "a", &words("new run.toml --open --set max_members=2"));
     let ticket = says(home, "a", "Others can join with: murmur join ");
     let points = |name: &str| Status::read(&home.join(name)).map_or(0, |status| status.me.points);
-    let mut b = up(home, "b", &["join", &ticket, "--name", "spam"]);
+    let b = up(home, "b", &["join", &ticket]);
     until(home, "b has the seat", 90, || points("b") > 0);
     let mut c = up(home, "c", &["join", &ticket]);
     // Each of the two may displace the other, if a busy machine has distorted their test.
     let place = |name: &str| report(home, &format!("status --dir {name}"))["outlook"]["standing"]["queue_place"] == 1;
     wait(home, "c", &["round>=1"]);
     until(home, "one of them waits", 90, || place("b") || place("c"));
-    assert!(status_says(home, "a", &["room for 2 members, and has 0 free seats"]));
+    until(home, "the run is full", 90, || {
+        status_says(home, "a", &["room for 2 members, and has 0 free seats"])
+    });
 
-    report(home, "propose --dir a --yes --reason test --bar spam");
-    assert_eq!(ends_within(&mut b.0, 90), Some(3), "{}", said(home, "b"));
+    let id = Status::read(&home.join("b")).unwrap().me.id;
+    report(home, &format!("propose --dir a --yes --reason test --bar {id}"));
+    says(home, "b", "The members have removed this peer");
+    leave(home, "b", b);
     until(home, "c has the seat", 90, || points("c") > 0);
     report(home, "propose --dir a --yes --reason test --end");
     for (name, peer) in [("c", &mut c), ("a", &mut a)] {

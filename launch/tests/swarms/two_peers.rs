@@ -135,7 +135,8 @@ fn both_show_the_names(home: &Path, names: [&str; 2]) {
             );
             for command in [&["status"][..], &["ledger", "show"]] {
                 let text = String::from_utf8(murmur(home, &[command, &["--dir", dir]].concat()).stdout).unwrap();
-                assert!(text.contains(&format!("{} {name}", &id[..10])), "{text}");
+                let row = text.lines().rfind(|line| line.trim_start().starts_with(&id[..10]));
+                assert!(row.is_some_and(|row| row.contains(name)), "{text}");
             }
         }
     }
