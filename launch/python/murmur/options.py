@@ -166,8 +166,10 @@ class Vote(Common, total=False):
 
 class Propose(Vote, total=False):
     add_text: Settings | None
+    bar: Sequence[str] | str | None
     keep_portions: str | None
     earliest: Integer | None
+    end: bool | None
     from_batch: Integer | None
     mix: Settings | None
 
