@@ -145,6 +145,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "pay",
             "place",
             "validators",
+            "seats",
             "standing",
             "awaited",
             "tally",
