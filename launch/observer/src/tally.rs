@@ -1,4 +1,4 @@
-//! Who has voted on an open amendment, and what follows from that.
+//! The votes on an open amendment, and their outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
 

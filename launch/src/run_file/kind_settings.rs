@@ -8,14 +8,14 @@ use toml::Table;
 use super::settings::Settings;
 use super::validators::{VALIDATORS, Validated, names_founder};
 
-/// What decides a run's kind, besides its file and its predecessor.
+/// The options that decide a run's kind, besides its file and its predecessor.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct KindOptions {
     /// Whether the command has `--private`.
     pub is_private: bool,
 }
 
-/// Who may join a run, and who decides in it.
+/// A run's kind, which says who may join it and who decides.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Kind {
     pub is_open: bool,

@@ -4,8 +4,8 @@
 //! gives its free places to the first keys in the queue, without a further request. If such a key has gone, it is evicted like any
 //! absent member, and the next one follows.
 //!
-//! A key keeps its place in the queue by taking every test. So the queue is at most a record's list of results and the run's members, and the keys of one
-//! machine share that machine's work in the queue too.
+//! A key stays in the queue only by taking every test, so the keys of one machine share that machine's work there too. The queue is
+//! bounded, because it has only the keys with a result in the last test, and the members that were evicted for lack of one.
 //!
 //! One exception breaks the order: an applicant displaces a newcomer that has shown at most half its work in the same test. Otherwise one
 //! card could take all places with many keys. Other members keep their places while they deliver. Their recent work says little about their

@@ -25,7 +25,7 @@ impl Strangers {
             // A round waits only briefly for a member that keeps missing, so a slow one would otherwise never count.
             let halvings = member.missed_rounds.saturating_sub(1);
             let batches = (allowed / batch).min(grown).max(waived / batch).min(most);
-            // If it keeps missing, it gets no more than it has managed until it is steady. A single break shows no slow line.
+            // A member that keeps missing rounds may have a slow line, so its last counted round limits it until it is steady.
             let keeps_missing = member.joined.0 + STEADY_ROUNDS <= now.0 && recent_breaks(member) > 1;
             let managed = (member.work.last())
                 .filter(|(at, _)| keeps_missing && *at >= member.joined && !run.members.is_steady(&member.id, now))

@@ -89,7 +89,7 @@ impl Driver {
         }
         // The commit of a round that sums by slice lists only the index of the pieces.
         let is_sliced = trained.shards.len() > hashes.len();
-        // In both cases, a restarted peer sends its commit again instead of training anew.
+        // With slices or validators, a restarted peer sends its commit again, so the shards must outlast the restart.
         let pieces = (is_sliced || self.state.chain().has_validators()).then(|| context.pieces.clone());
         if let Some(pieces) = pieces.as_ref().filter(|_| !is_sliced) {
             pieces.keep_until_decided(round, hashes.iter().copied());

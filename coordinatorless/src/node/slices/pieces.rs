@@ -65,7 +65,7 @@ impl Pieces {
         lock(&self.kept).entry(round).or_default().extend(blobs);
     }
 
-    /// Keeps blobs until the record of `round` has taken over that duty, or has left them out.
+    /// Keeps blobs at least until `round` is decided. From then on, they stay if its record counts them.
     pub fn keep_until_decided(&self, round: Round, blobs: impl IntoIterator<Item = Hash>) {
         self.keep(Round(round.0.saturating_sub(self.rounds)), blobs);
     }

@@ -51,7 +51,7 @@ pub struct Call {
     pub data: Vec<u8>,
 }
 
-/// What became of a call.
+/// The result of a call.
 pub(crate) enum Outcome {
     /// The user sends the call with another program.
     Printed,

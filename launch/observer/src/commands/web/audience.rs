@@ -1,4 +1,4 @@
-//! Who can open the page, and whether these people may join the run.
+//! The page's audience, and whether it may join the run.
 //!
 //! The text of a run is for the people who may join it, and so is all that quotes it or names its sources.
 

@@ -1,4 +1,4 @@
-//! What the visitors of a public page learn.
+//! The facts that a public page shows to its visitors.
 //!
 //! A peer's own sentences may name its paths, its servers and its files, and its troubles are not the run's. So visitors get
 //! none of them, but only the run's facts, and sentences that are made from those.
