@@ -233,7 +233,10 @@ impl Regrouping {
             return false;
         }
         let (time, membership) = (&ctx.settings.timing, &ctx.config.membership);
-        let is_minority = weight.saturating_mul(2) < ctx.voters.total();
+        // A minority waits longer, since the majority may train on out of its reach. Members that it hears on another
+        // branch are within its reach, and lose their work there for as long as a heavier group waits.
+        let heard: u64 = alive.iter().map(|id| ctx.voters.weight_of(id)).sum();
+        let is_minority = heard.saturating_mul(2) < ctx.voters.total();
         let factor = if is_minority {
             membership.regroup_minority_factor
         } else {

@@ -16,7 +16,7 @@ const SEVEN: [&str; 7] = [
 ];
 
 /// Scenarios that failed once.
-const REGRESSIONS: [&str; 16] = [
+const REGRESSIONS: [&str; 17] = [
     include_str!("../../../scenarios/regressions/own_branch_refused.toml"),
     include_str!("../../../scenarios/regressions/lapse_locked.toml"),
     include_str!("../../../scenarios/regressions/silent_without_log.toml"),
@@ -33,6 +33,7 @@ const REGRESSIONS: [&str; 16] = [
     include_str!("../../../scenarios/regressions/claimed_while_listening.toml"),
     include_str!("../../../scenarios/regressions/last_back_with_one_more_record.toml"),
     include_str!("../../../scenarios/regressions/observers_that_repeat_evidence.toml"),
+    include_str!("../../../scenarios/regressions/heavier_group_hears_the_rest.toml"),
 ];
 
 /// The seven scenarios, small enough for a test.
