@@ -11,12 +11,15 @@ use serde::Serialize;
 use toml::Value;
 
 use super::card::CardMemory;
-use super::rounds::{FEWEST_LORA_STEPS, GOOD_SHARE, MOST_STEPS, Sizing, TOKENS_PER_PARAMETER, Work, few_rounds};
+use super::rounds::{
+    FEWEST_LORA_STEPS, GOOD_SHARE, IDLE_SHARE, LEAST_OPEN_SECS, MOST_STEPS, Sizing, TOKENS_PER_PARAMETER, Work,
+    few_rounds,
+};
 use super::ways::LEAST_K;
 use super::{Forecast, Machine, needed_verdict_rounds};
 use crate::run_file::{Choices, RunPlan, Variants};
 
-/// An open run gets a warning if a planned machine has time for the steps of so many members.
+/// An open run gets a warning if a planned machine has time for the steps of so many members, and `train_secs` can be lower.
 const SPARE_QUOTAS: f64 = 4.0;
 /// The founder gets a warning if serving the text takes more than this share of its upload.
 const TEXT_SHARE: f64 = 0.2;
@@ -88,7 +91,10 @@ impl<'a> Adviser<'a> {
         }
         let timing = &self.config.timing;
         let quotas = (timing.train_secs / base.train_secs).floor();
-        if quotas >= SPARE_QUOTAS && self.config.to_typed().steering.open {
+        let least_secs = LEAST_OPEN_SECS
+            .max(IDLE_SHARE * (base.round_secs - base.train_secs))
+            .ceil();
+        if quotas >= SPARE_QUOTAS && timing.train_secs > least_secs && self.config.to_typed().steering.open {
             all.push(format!(
                 "In this open run, a member's steps take {:.1} s of the {:.0} s that it may train. So one such computer could collect the pay of {quotas:.0} members with as many keys, and each stranger that comes later holds the run up for a test of {:.0} s. Lower timing.train_secs.",
                 base.train_secs, timing.train_secs, timing.collect_secs

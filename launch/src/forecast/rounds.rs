@@ -35,7 +35,9 @@ pub const SHORT_RUN: f64 = 3600.0;
 /// Rounds may take at least this many seconds, so that a short delay costs no member its work.
 const LEAST_TRAIN_SECS: f64 = 20.0;
 /// The same for an open run with quick steps, where spare time would let one computer work under several keys.
-const LEAST_OPEN_SECS: f64 = 5.0;
+pub const LEAST_OPEN_SECS: f64 = 5.0;
+/// A slow exchange moves the deadline only to a multiple of `train_secs`. So that setting covers this share of a round's idle time.
+pub const IDLE_SHARE: f64 = 0.25;
 /// After `train_secs`, a round waits for late work for at least these seconds, and this share of `train_secs`.
 const LEAST_GRACE: (f64, f64) = (15.0, 0.03);
 
@@ -437,8 +439,7 @@ impl<'a> Sizing<'a> {
             } else {
                 LEAST_TRAIN_SECS
             },
-            // A slow exchange moves the deadline only to a multiple of this time.
-            way.idle_secs / 4.0,
+            IDLE_SHARE * way.idle_secs,
             if has_budget {
                 0.0
             } else {
