@@ -1,7 +1,8 @@
 //! `murmur web`: a page that shows a run live.
 //!
 //! The command reads the files that a peer writes, as `murmur status` does, and runs in a process of its own. So watchers cannot slow the peer down,
-//! and the page also shows a peer that has stopped. The page cannot change anything.
+//! and the page also shows a peer that has stopped. The page cannot change anything. While the command runs, the peer evaluates the
+//! model as often as its time allows, because peers do not share their held-out losses and samples.
 //!
 //! Every user of a machine can reach its ports. So all paths begin with a secret, which only the printed address has, and
 //! `/metrics` alone also works without it. A page with `--public` has no secret, and shows only what [`visitors`] may learn.
@@ -12,7 +13,7 @@
 //! | `/live` | server-sent events: first all that the page needs, then what is new ([`feed::Update`]) |
 //! | `/ledger` | the balances, as `murmur ledger show --json` |
 //! | `/ticket.svg` | the ticket as a QR code |
-//! | `/metrics` | the peer's state for Prometheus |
+//! | `/metrics` | the peer's state for Prometheus, unless the page is public |
 
 mod audience;
 mod feed;
@@ -48,7 +49,7 @@ use self::feed::Feed;
 use super::ledger::balances_json;
 use crate::events::Status;
 use crate::output::usage;
-use crate::peer_dir::{DirArg, PeerDir};
+use crate::peer_dir::{DirArg, PeerDir, mark_as_shown};
 use crate::peer_view::PeerView;
 use crate::slots;
 
@@ -100,6 +101,8 @@ pub fn run(args: &WebArgs) -> Result<()> {
         true => (Audience::Public { invites: args.ticket }, None),
         false => (Audience::Owner, Some(format!("{:032x}", rand::random::<u128>()))),
     };
+    // Without the mark, the page still has the evaluations of the peer's own turns.
+    let _mark = mark_as_shown(dir.path());
     let feed = Feed::open(dir.clone(), audience);
     let site = Arc::new(Site {
         dir,
@@ -307,6 +310,10 @@ async fn ticket(State(site): State<Arc<Site>>) -> Response {
 }
 
 async fn metrics(State(site): State<Arc<Site>>) -> Response {
+    if site.is_public {
+        let refusal = "a public page has no metrics, because they describe its host; start a second `murmur web` without --public\n";
+        return (StatusCode::NOT_FOUND, refusal).into_response();
+    }
     match metrics::text(&PeerView::read(&site.dir), site.feed.trained()) {
         Some(text) => typed("text/plain; version=0.0.4", text),
         None => (StatusCode::NOT_FOUND, "this peer has not started yet\n").into_response(),

@@ -13,6 +13,18 @@ pub fn is_in_use(dir: &Path) -> bool {
     File::open(dir.join("lock")).is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
+/// Tells the peer that a page shows it, until the returned file is closed. The mark is a lock on the directory, so nothing is written.
+pub(crate) fn mark_as_shown(dir: &Path) -> std::io::Result<File> {
+    let folder = File::open(dir)?;
+    folder.lock_shared()?;
+    Ok(folder)
+}
+
+/// Returns whether `murmur web` shows the peer in this directory.
+pub fn is_shown(dir: &Path) -> bool {
+    File::open(dir).is_ok_and(|folder| matches!(folder.try_lock(), Err(TryLockError::WouldBlock)))
+}
+
 /// Measures for how long a peer has been gone from a directory that it has used.
 #[derive(Default)]
 pub(crate) struct Absence {

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow};
 use coordinatorless::node::{ModelSource, NodeStatus, RecordWithShards, TrainerCommand, TrainerEvent};
 use coordinatorless::types::{Branch, Hash, PeerId, Record, Round};
-use observer::peer_dir::PeerDir;
+use observer::peer_dir::{PeerDir, is_shown};
 use tokio::sync::{oneshot, watch};
 use trainer::checkpoint;
 use trainer::local_round::set_threads;
@@ -402,7 +402,8 @@ impl AgreedModel {
     }
 
     /// Returns whether it is this peer's turn to evaluate. Every five rounds, the round's number selects some of the round's
-    /// contributors, if their budget allows. A peer that keeps the best model for its user evaluates each of these rounds.
+    /// contributors, if their budget allows. A peer with a page has every turn. A peer that keeps the best model for its user
+    /// evaluates each of these rounds, whatever its budget.
     fn has_turn(&self, record: &Record) -> bool {
         let (round, members) = (record.slot.round.0, &record.contributions);
         if members.is_empty() || !round.is_multiple_of(EVAL_ROUNDS) {
@@ -410,7 +411,8 @@ impl AgreedModel {
         }
         let mut selected = turn(round, members.len()).map(|at| members[at].member);
         let has_time = self.setup.eval_every.is_none() && self.setup.budget.allows(self.started.elapsed());
-        (has_time && selected.any(|member| member == self.setup.me)) || self.setup.keeping.measures()
+        let is_wanted = selected.any(|member| member == self.setup.me) || is_shown(self.setup.dir.path());
+        (has_time && is_wanted) || self.setup.keeping.measures()
     }
 
     fn evaluate(&self, root: Hash, must_happen: bool, done: Option<oneshot::Sender<()>>) {
