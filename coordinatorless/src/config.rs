@@ -158,7 +158,7 @@ settings! {
         /// without them.
         // They regroup on a new branch (R20).
         pub regroup_secs: f64 = 30.0, within 0.5..=86_400.0;
-        /// If the members that still hear each other hold less than half of the votes, they wait this many times `regroup_secs`.
+        /// If the remaining members hold less than half of the votes, they wait this many times `regroup_secs`.
         pub regroup_minority_factor: f64 = 5.0, within 1.0..=1_000.0;
         /// If more than a third of the votes are gone, `regroup` lets the other members continue, and `halt` makes them
         /// wait.

@@ -86,6 +86,8 @@ pub(in crate::protocol) struct Regrouping {
     recovered_update: Vec<Contribution>,
     /// The view of the latest polka that the statements in `proof` contain.
     named: Option<View>,
+    /// Whether this peer has seen the first record of another branch, and has not followed it.
+    pub has_declined: bool,
 }
 
 impl Regrouping {
@@ -233,10 +235,11 @@ impl Regrouping {
             return false;
         }
         let (time, membership) = (&ctx.settings.timing, &ctx.config.membership);
-        // A minority waits longer, since the majority may train on out of its reach. Members that it hears on another
-        // branch are within its reach, and lose their work there for as long as a heavier group waits.
+        // A minority waits longer, since the majority may train on elsewhere. Once it has declined another branch, the
+        // members that it hears count too, because they lose their work there for as long as this group waits.
         let heard: u64 = alive.iter().map(|id| ctx.voters.weight_of(id)).sum();
-        let is_minority = heard.saturating_mul(2) < ctx.voters.total();
+        let present = if self.has_declined { heard } else { weight };
+        let is_minority = present.saturating_mul(2) < ctx.voters.total();
         let factor = if is_minority {
             membership.regroup_minority_factor
         } else {

@@ -312,7 +312,10 @@ impl State {
         for decided in records {
             let state = match sync::check_next(&self.ctx, &self.peers, &self.absence, &base, &decided) {
                 Ok(NextRecord::Follows(state)) => *state,
-                Ok(NextRecord::Declined) => return,
+                Ok(NextRecord::Declined) => {
+                    self.regrouping.has_declined = true;
+                    return;
+                }
                 Ok(NextRecord::Avoided) => return self.sync.on_avoided(&self.ctx, from),
                 Err(reason) => {
                     return self.out.reject(from, "record", reason);

@@ -72,6 +72,27 @@ fn a_member_that_was_cut_off_for_long_yields_to_the_others() {
 }
 
 #[test]
+fn a_minority_that_hears_the_regrouped_majority_waits_for_its_first_record() {
+    let mut scenario = Scenario {
+        peers: 5,
+        ..Scenario::default()
+    };
+    (scenario.timing.train_secs, scenario.timing.collect_secs) = (20.0, 25.0);
+    scenario.membership.regroup_minority_factor = 40.0;
+    let config = config_among_friends(&scenario);
+    let mut bench = Bench::of(scenario, config, 18 * SECOND);
+    reach(&mut bench, &[0, 1, 2, 3, 4], 3);
+    bench.groups = vec![[0, 1, 2].into(), [3, 4].into()];
+    let has_regrouped = |bench: &Bench| (0..3).all(|peer| bench.branch(peer) != 0);
+    assert!(bench.until(120, has_regrouped), "{}", bench.tell());
+    bench.groups = vec![(0..5).collect()];
+    all_count_again(&mut bench);
+    let minority = [3, 4].map(|peer| bench.peers[peer].keys.id());
+    let mut signers = bench.statements.iter().map(|(signer, ..)| signer);
+    assert!(signers.all(|signer| !minority.contains(signer)), "{}", bench.tell());
+}
+
+#[test]
 fn the_first_one_back_in_the_morning_is_joined_by_the_others() {
     for seed in 1..=5 {
         let mut bench = bench(3, seed);
