@@ -27,6 +27,7 @@ says "$("${offer[@]}" "${wallet[@]}" --price 1000000000 2>&1)" "under a hundredt
 says "$("${offer[@]}" "${wallet[@]}" --price 1000000000000000000000 2>&1)" "runs out"
 said=$("${offer[@]}" --budget 50.5 "${send[@]}" 2>&1) || fail "$said"
 says "$said" "to create the contract \`Offers\`"
+says "$said" "points, which cost"
 contract=$(grep -oP 'in the contract \K\w+' <<<"$said")
 [[ "$(balance "$contract")" == "$MONEY" ]] || fail "the contract has $(balance "$contract")"
 price=$(number price)
@@ -47,6 +48,7 @@ refuses "has made the same offer before" "${offer[@]}" --budget 50.5 "${send[@]}
 promised=$(claimable)
 checked=$(murmur payout check)
 says "$checked" "wait for the contract"
+says "$checked" "USD for a million points"
 says "$checked" "left     50.5 USD"
 refuses "members have earned" murmur payout refund "${send[@]}"
 troubled "$place/second" "$contract" payout claim --all

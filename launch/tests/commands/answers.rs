@@ -77,6 +77,7 @@ fn a_run_shows_its_score_and_its_model_is_asked_as_it_was_trained() {
     let [first, last] = [0, 12].map(|round| scores.iter().find(|score| score["round"] == round).unwrap());
     assert!(first["accuracy"] == 0.0 && last["accuracy"] == 1.0, "{scores:?}");
     let card = fs::read_to_string(home.join("model/README.md")).unwrap();
+    assert!(card.contains("\n> Sort "), "{card}");
     for text in [said, printed(home, "status --dir a"), card] {
         let shown = text.split_once("(100.0%, likely").unwrap_or_else(|| panic!("{text}")).1;
         assert!(shown.contains("after round 12, from 0 of"), "{text}");
@@ -111,7 +112,8 @@ fn a_run_shows_its_score_and_its_model_is_asked_as_it_was_trained() {
             &format!("eval --model model --tasks choices.jsonl --logits{options}"),
         )
     };
-    let [in_chat, plain] = ["", " --chat=false"].map(likelihoods);
+    let [in_chat, plain, other] = ["", " --chat=false", " --system Other"].map(likelihoods);
+    assert_ne!(other["log_likelihoods"], in_chat["log_likelihoods"]);
     assert_eq!(in_chat["accuracy"], 1.0);
     let of_right_choice = |report: &Value| report["log_likelihoods"][0][1].as_f64().unwrap();
     assert!(of_right_choice(&in_chat) > -0.5 && of_right_choice(&plain) < -2.0);

@@ -163,6 +163,9 @@ fn outsiders_learn_nothing(ada: &User) {
         has_none(&page.get(path).1, &ALL);
     }
     assert_eq!(page.get("/ticket.svg").0, 404);
+    let own = Page::serve(&ada.0, "peer", &[]);
+    assert_eq!(own.whole()["is_private"], true);
+    assert_eq!(own.get("/ticket.svg").0, 404);
     assert_eq!(marked_files(&ada.0, &ALL, true), [""; 0]);
 }
 

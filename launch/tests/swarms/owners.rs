@@ -4,7 +4,9 @@ use std::cell::Cell;
 use std::path::Path;
 
 use coordinatorless::store::Store;
+use observer::commands::payout::accepted::Accepted;
 use observer::events::Status;
+use observer::peer_dir::PeerDir;
 use serde_json::Value;
 
 use crate::common::{
@@ -91,7 +93,7 @@ fn invited_owners_become_validators_replace_the_founder_and_serve_a_latecomer() 
 
     amend(home, "validators=owner-b,owner-c", "a", &["b", "c"]);
     until(home, "b knows the new list", 60, || {
-        status_says(home, "b", &["all 2 validators"])
+        status_says(home, "b", &["all 2 validators", "to owner-"])
     });
     refused(home, &words("invite --owners 1 --dir a"), 2, &["only a validator"]);
     let invitation = report(home, "invite --owners 1 --dir b");
@@ -124,6 +126,9 @@ fn invited_owners_become_validators_replace_the_founder_and_serve_a_latecomer() 
     for (name, peer) in [("a", &mut a), ("b", &mut b), ("c", &mut c)] {
         assert_eq!(ends_within(&mut peer.0, 90), Some(0), "{}", said(home, name));
         assert_eq!(events(home, name, "run_ended").len(), 1);
+        let accepted = Accepted::read(&PeerDir::new(home.join(name))).unwrap();
+        let claimable = accepted.statements.last().unwrap().statement.points;
+        assert_eq!(claimable, accepted.all_points, "{name}");
     }
 }
 

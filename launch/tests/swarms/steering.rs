@@ -165,6 +165,7 @@ fn a_member_objects_a_pause_holds_and_a_later_peer_gets_the_restored_model() {
     refused(home, &["vote", &id, "yes", "--dir", "b"], 2, &["already voted no"]);
     let objections = || answer(home, &["status", "--dir", "a"])["amendments"]["open"][0]["no"].as_f64();
     until(home, "the objection", 60, || objections() > Some(0.0));
+    assert!(status_says(home, "a", &["No: ", "cannot pass"]));
 
     // A pause needs no wait, and the open amendment lapses with it.
     let pause = propose(home, "a", &["--set", "paused=true"]);

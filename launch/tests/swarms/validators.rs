@@ -33,7 +33,7 @@ fn amend(home: &Path, set: &str, voters: &[&str]) {
     let id = serde_json::from_str::<Value>(&proposed).unwrap()["id"].clone();
     if set.starts_with("validators=") {
         until(home, "the tally names the new validators", 60, || {
-            status_says(home, "a", &["100% yes", "a new validator"])
+            status_says(home, "a", &["100% yes", "a new validator", "It expires within about"])
         });
         until(home, "only a nominee is asked", 60, || {
             status_says(home, "b", &["murmur vote"]) && status_says(home, "x", &["This peer has no vote."])
@@ -107,6 +107,8 @@ fn four_validators_survive_one_crash_wait_after_two_and_pay_the_strangers() {
             &[
                 &format!("1 of the validators: {}", ids[3]),
                 "The run stops if one more validator fails",
+                "has 0 spare validators",
+                "have signed no statement for",
             ],
         )
     });
@@ -114,6 +116,8 @@ fn four_validators_survive_one_crash_wait_after_two_and_pay_the_strangers() {
         let status = status(home, "x");
         status["health"]["cause"] == "no_spare_validator" && status["outlook"]["margins"]["spare_validators"] == 0
     });
+    let healthy = ["wait", "--dir", "x", "--until", "healthy", "--timeout", "1"];
+    assert!(!murmur(home, &healthy).status.success());
     let posted: Ticket = must(home, "ticket --dir x").parse().unwrap();
     let mut named = Vec::from_iter(
         posted.peers[1..5]

@@ -423,6 +423,7 @@ fn an_amendment_is_shown_until_it_passes(home: &Path, browser: &Browser, axe: &s
         );
     }
     browser.until(&format!("{}.endsWith('{reason}')", text("#passed li:last-child")));
+    browser.until("return document.querySelector('#passed li:first-child .who') !== null");
     browser.until(&format!(
         "{}.startsWith('0% of 9,000,000,000 tokens, about')",
         text("#end")

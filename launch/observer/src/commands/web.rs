@@ -292,7 +292,7 @@ async fn ledger(State(site): State<Arc<Site>>) -> Response {
 }
 
 async fn ticket(State(site): State<Arc<Site>>) -> Response {
-    if !site.feed.may_join() {
+    if !site.feed.shows_ticket() {
         return (StatusCode::NOT_FOUND, "this page shows no ticket\n").into_response();
     }
     let peer = PeerView::read(&site.dir);

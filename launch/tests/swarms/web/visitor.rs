@@ -76,6 +76,20 @@ fn suits_a_visitor(browser: &Browser) {
     assert_eq!(browser.run("return document.documentElement.scrollWidth"), 390);
 }
 
+/// Checks that a wide table shows its shadow, and that the loss chart has several labels of one line on each axis.
+fn is_legible_on_a_phone(browser: &Browser) {
+    let table = "const table = document.querySelector('.scroll');
+        return table.scrollWidth > table.clientWidth && getComputedStyle(table).backgroundImage.includes('gradient')";
+    browser.until(table);
+    browser.run("return import('./charts.js').then(({ drawn }) => void Object.assign(window, { drawn }))");
+    let labels = "return !!drawn['loss-chart']?.axes.every(({ _values: labels }) =>
+        labels?.filter(Boolean).length > 1 && labels.every((label) => !label?.includes('\\n')))";
+    for axis in ["time", "round"] {
+        browser.run(&format!("document.querySelector('[data-axis={axis}]').click()"));
+        browser.until(labels);
+    }
+}
+
 #[test]
 #[ignore = "needs netns, needs browser"]
 fn a_visitor_is_invited_while_the_run_gathers_trains_waits_and_ends() {
@@ -163,6 +177,7 @@ fn visit(home: &Path, host: &str) {
     let roles = ["validator,founder ada", &format!("member {IMPOSTOR}")];
     assert!(status_says(home, "b", &roles));
     browser.until("return document.querySelector('#member-rows td.n').getBoundingClientRect().right < 390");
+    is_legible_on_a_phone(&browser);
 
     let link = format!("propose --dir a --yes --json --reason link --set notice_link={LINK}");
     let id = must(&format!("{link} --earliest 9999"))["id"].clone();
@@ -198,6 +213,9 @@ fn visit(home: &Path, host: &str) {
     shows(&browser, "#end", "100%, with");
     shows(&browser, "#over", "murmur status");
     browser.until("return document.getElementById('join').hidden");
+    browser.until(
+        "return document.getElementById('state-head').hidden && !document.querySelector('#member-rows .unknown')",
+    );
     suits_a_visitor(&browser);
     let shares = String::from_utf8(murmur(home, &["payout", "--dir", "b"]).stdout).unwrap();
     assert!(shares.contains(" validator,founder  ada"), "{shares}");

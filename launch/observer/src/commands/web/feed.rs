@@ -326,9 +326,10 @@ impl Feed {
         (all.json(), self.news.subscribe())
     }
 
-    /// Returns whether the watchers may get the run's ticket.
-    pub fn may_join(&self) -> bool {
-        self.audience == Audience::Owner || self.all().view.may_join
+    /// Returns whether the page shows the run's ticket.
+    pub fn shows_ticket(&self) -> bool {
+        let view = &self.all().view;
+        !view.is_private && (self.audience == Audience::Owner || view.may_join)
     }
 
     /// Returns the last round that this peer has trained.
@@ -539,6 +540,7 @@ mod tests {
         let lines = [
             AmendmentEvent::Opened(open.motion.clone()),
             AmendmentEvent::Refused { id, reason },
+            AmendmentEvent::Closed { id },
         ]
         .map(|event| {
             let mut line = serde_json::to_value(event).unwrap();
@@ -581,6 +583,7 @@ mod tests {
                 expected,
                 "{page}"
             );
+            assert_eq!(page.contains("is closed"), admission.includes(audience), "{page}");
             for word in ["his peer", "upload\"", "disk\""] {
                 assert_eq!(page.contains(word), audience == Audience::Owner, "{word}: {page}");
             }

@@ -32,7 +32,7 @@ pub struct PageView {
     is_live: bool,
     headline: Headline,
     /// Whether newcomers need an invitation.
-    is_private: bool,
+    pub is_private: bool,
     is_trained: bool,
     /// The options that follow the ticket in a newcomer's command.
     join_options: String,
