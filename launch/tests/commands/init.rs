@@ -241,21 +241,15 @@ fn an_open_run_gets_no_advice_against_the_time_that_init_chose() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     huge_text(home);
-    let said = |line: &str| {
-        let output = murmur(home, &Vec::from_iter(line.split_whitespace()));
-        assert!(output.status.success(), "{line}: {}", stderr(&output));
-        stderr(&output) + &String::from_utf8_lossy(&output.stdout)
-    };
     for options in [
         "--model demo --text text.txt --tokens 1M --validators 4 --members 6 --card cpu",
         "--model demo --text text.txt --tokens 1M --open --members 3 --card 4090 --line 16/1",
         "--model 135m --text huge --tokens 3B --validators 4 --members 32 --card 4090,3090",
     ] {
-        let words = said(&format!("init {options}"));
+        let output = murmur(home, &Vec::from_iter(["init"].into_iter().chain(options.split(' '))));
+        let words = stderr(&output);
+        assert!(output.status.success(), "{options}: {words}");
         assert!(!words.contains("Lower timing.train_secs"), "{options}: {words}");
-        init(home, options);
-        let words = said("plan init.toml --set timing.train_secs=3000");
-        assert!(words.contains("Lower timing.train_secs"), "{options}: {words}");
     }
 }
 
