@@ -19,7 +19,7 @@ use std::process::Command;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::common::{decided, events, json, murmur, refused, stderr, until, up, wait};
+use crate::common::{decided, events, json, murmur, refused, said, stderr, until, up, wait};
 
 fn unpack(release: &str) -> TempDir {
     let home = tempfile::tempdir().unwrap();
@@ -174,6 +174,10 @@ fn assert_continues_with_its_ballot(home: &Path, join: &str) {
     until(home, "the stored ballot", 150, || {
         yes("a") > Some(0.0) && yes("b") > Some(0.0)
     });
+    for name in ["a", "b", "c"] {
+        let said = said(home, name);
+        assert!(said.contains("has migrated") && !said.contains("is closed"), "{said}");
+    }
     refused(
         home,
         &words(&format!("vote {id} no --dir b")),

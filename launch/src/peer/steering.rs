@@ -73,6 +73,8 @@ pub struct Voter {
     checks: BTreeMap<Hash, Readiness>,
     /// The content of `amendments.json`.
     shown: Amendments,
+    /// Whether that content is from before the start. The node hears of the amendments that are still open only later.
+    is_stored: bool,
 }
 
 impl Voter {
@@ -94,6 +96,7 @@ impl Voter {
             began: (Instant::now(), now()),
             checks: BTreeMap::new(),
             shown,
+            is_stored: true,
             setup,
         }
     }
@@ -172,12 +175,14 @@ impl Voter {
         shown.end_tokens = chain.typed_settings(&context.config).end_tokens;
         if shown != self.shown {
             shown.write(self.setup.dir.path())?;
-            for event in news(&self.shown, &shown) {
+            let is_guess = |event: &AmendmentEvent| self.is_stored && matches!(event, AmendmentEvent::Closed { .. });
+            for event in news(&self.shown, &shown).into_iter().filter(|event| !is_guess(event)) {
                 // Sending fails only if the reporter is far behind, or has ended.
                 let _ = self.setup.events.try_send(event);
             }
             self.shown = shown;
         }
+        self.is_stored = false;
         repairs.and(portions).and(seats).map(drop)
     }
 

@@ -43,7 +43,7 @@ fn members_continue_a_run_of_protocol_19_and_its_stored_ballot_counts() {
         home,
         &words("join --dir a --relay none"),
         2,
-        &["--among-friends", "validators=self"],
+        &["--dir a --among-friends", "--open", "validators=self"],
     );
     assert!(!is_migrated(), "the release must still be able to continue the run");
 

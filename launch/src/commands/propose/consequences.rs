@@ -219,7 +219,9 @@ impl Change<'_> {
             self.old.end_tokens() != self.new.end_tokens() || self.amendment.sets("training.schedule.total_tokens");
         let is_falling = is_moved && training.schedule.shape != ScheduleShape::Constant;
         match self.new.end_tokens() {
-            Some(end) if end <= self.tokens() => lines.push("so the run ends at once, and for good".to_owned()),
+            Some(end) if end <= self.tokens() => {
+                lines.push("so the run ends for good as soon as this passes".to_owned())
+            }
             Some(end) if is_falling && end < total => lines.push(format!(
                 "so the run ends after {} (end_tokens), before its schedule does",
                 count(end, "token")

@@ -5,7 +5,7 @@ use coordinatorless::chain::ChainState;
 use coordinatorless::chain::ending;
 use coordinatorless::config::RunConfig;
 use coordinatorless::types::PeerId;
-use observer::output::usage;
+use observer::output::{quoted, usage};
 use observer::stored_state::newest_state;
 
 use super::directory::OpenPeer;
@@ -14,7 +14,7 @@ use super::invocation::Invocation;
 /// Closes the peer's directory to earlier releases, which cannot read the records that follow.
 ///
 /// # Errors
-/// Absent members would lose their say, and the user has not agreed to that (exit code 2). The directory then stays as it is.
+/// Absent members would lose their say, and the user has not agreed to that (exit code 2). The earlier release can then still continue the run.
 pub fn begin(peer: &OpenPeer, invocation: &Invocation) -> Result<()> {
     if peer.store.is_migrated()? {
         return Ok(());
@@ -25,14 +25,21 @@ pub fn begin(peer: &OpenPeer, invocation: &Invocation) -> Result<()> {
     // Without a guest list, anybody with the ticket could outvote the absent members already.
     let is_guarded = chain.guest_list(config).is_some();
     if chain.has_absent_deciders() && is_guarded && !chain.has_ended(config) && !invocation.among_friends {
-        return Err(usage(
-            "this run comes from an earlier release, in which absent members kept their say. It can continue only among friends, where the last member online can take the run and its sponsors' money. If you trust all members and former members, let them all update, and run `murmur join --dir DIR --among-friends` once. Otherwise, create a successor with `murmur new RUN --continue DIR --private --set validators=self`",
-        ));
+        let dir = quoted(peer.dir.path());
+        return Err(usage(format!(
+            "this run comes from an earlier release, in which absent members kept their say. It can continue only among friends, where the last member online can take the run and its sponsors' money. If you trust all members and former members, let them all update, and run `murmur join --dir {dir} --among-friends` once. Otherwise, create a successor with `murmur new RUN --continue {dir}`, and add `--open`, or `--private --set validators=self`"
+        )));
     }
     if let Some(warning) = wait_for_signers(&chain, config, peer.keys.id()) {
         tracing::warn!("{warning}");
     }
-    Ok(peer.store.mark_as_migrated()?)
+    peer.store.mark_as_migrated()?;
+    if chain.released.is_some() {
+        tracing::info!(
+            "this run comes from an earlier release, and has migrated. It keeps its id, points and contracts, but earlier releases cannot train in this directory any more"
+        );
+    }
+    Ok(())
 }
 
 /// Warns that a run whose training is over will soon end without its absent signers.
