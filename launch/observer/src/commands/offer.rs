@@ -259,8 +259,7 @@ impl<'a> Draft<'a> {
         }
         report(&calls(deployment.as_ref(), &offer, offer.amount), &outcomes, args.json)?;
         let is_new = matches!(outcomes.last(), Some(Outcome::Sent(_)));
-        // Only now does --again make a second offer: the user has been told of the first.
-        if let Some(contract) = journal.close()?.filter(|_| !args.no_announce)
+        if let Some(contract) = journal.made().filter(|_| !args.no_announce)
             && let Err(error) = tell_members(dir, node, contract, RunId(offer.terms.run.0), is_new)
         {
             complain(&format!(
@@ -268,7 +267,8 @@ impl<'a> Draft<'a> {
                 describe(&error)
             ));
         }
-        Ok(())
+        // Only now is the offer finished. A command that is killed sooner continues it, and --again makes no second one.
+        journal.close()
     }
 }
 

@@ -87,6 +87,11 @@ impl Journal {
         self.made = Some(contract);
     }
 
+    /// The contract of this command's offer, once it exists.
+    pub fn made(&self) -> Option<Address> {
+        self.made
+    }
+
     /// Whether a contract belongs to another offer that was reported.
     pub fn knows(&self, contract: Address) -> bool {
         let mut entries = self.entries.iter().enumerate();
@@ -122,13 +127,13 @@ impl Journal {
         self.write()
     }
 
-    /// Notes that the user has been told of the offer's contract, and returns that contract.
-    pub fn close(mut self) -> Result<Option<Address>> {
+    /// Notes that the user has been told of the offer's contract.
+    pub fn close(mut self) -> Result<()> {
         std::io::stdout().flush()?;
         if let Some(own) = self.own {
             self.entries[own].contract = self.made;
         }
-        self.write().map(|()| self.made)
+        self.write()
     }
 
     fn write(&self) -> Result<()> {
