@@ -14,10 +14,9 @@ use anyhow::{Context, Result};
 use clap::Args;
 use coordinatorless::types::RunId;
 
-pub(crate) use self::disk::mark_as_shown;
 pub(crate) use self::disk::write_with_mode;
 pub(crate) use self::disk::{Absence, last_holder};
-pub use self::disk::{free_disk, is_in_use, is_shown, read_whole, write_in_parts, write_whole};
+pub use self::disk::{free_disk, is_in_use, is_shown, mark_as_shown, read_whole, write_in_parts, write_whole};
 pub use self::options::{MachineOptions, NetworkOptions, OwnSettings};
 pub use self::values::KnownPeer;
 pub use self::values::{Following, PublicAddress, payout_address};

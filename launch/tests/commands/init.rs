@@ -242,8 +242,8 @@ fn an_open_run_gets_no_advice_against_the_time_that_init_chose() {
     let home = home.path();
     huge_text(home);
     for options in [
-        "--model demo --text text.txt --tokens 1M --validators 4 --members 6 --card cpu",
-        "--model demo --text text.txt --tokens 1M --open --members 3 --card 4090 --line 16/1",
+        "--model demo --text text.txt --tokens 700000 --validators 4 --members 6 --card cpu",
+        "--model demo --text text.txt --tokens 700000 --open --members 3 --card 4090 --line 16/1",
         "--model 135m --text huge --tokens 3B --validators 4 --members 32 --card 4090,3090",
     ] {
         let output = murmur(home, &Vec::from_iter(["init"].into_iter().chain(options.split(' '))));

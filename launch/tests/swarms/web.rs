@@ -11,10 +11,11 @@ use std::time::{Duration, Instant};
 
 use crate::common::{
     Running, command, ends_within, events, free_port, json, leave, murmur, run_file, said, start, status_says, stderr,
-    tiny_run, until, up, wait, wait_for_rounds,
+    tiny_run, until, up, wait,
 };
 use coordinatorless::types::Hash;
 use coordinatorless::wire::{Keys, Scheme};
+use observer::peer_dir::is_shown;
 use serde_json::{Value, json};
 
 /// A running `murmur web`.
@@ -112,6 +113,9 @@ fn a_run_is_served_live_and_read_only_and_to_no_foreign_page() {
     let peer = up(home, "a", &["new", "run.toml"]);
     wait(home, "a", &["loss>0"]);
     let web = Page::serve(home, "a", &[]);
+    until(home, "the peer can tell that it has a page", 10, || {
+        is_shown(&home.join("a"))
+    });
     let (address, live) = (&web.address, || web.live());
     let first = await_update(live(), |update| update["is_whole"] == true);
     assert!(first["is_live"].is_boolean());
@@ -195,31 +199,6 @@ fn a_stopped_peer_shows_its_last_held_out_loss_also_after_a_restart() {
             );
         }
     }
-}
-
-#[test]
-fn a_peer_without_turns_keeps_the_loss_and_the_sample_of_its_page_recent() {
-    let home = tempfile::tempdir().unwrap();
-    let home = home.path();
-    tiny_run(home);
-    let _founder = up(home, "a", &["new", "run.toml"]);
-    wait(home, "a", &["loss>0"]);
-    let ticket = String::from_utf8(murmur(home, &["ticket", "--dir", "a"]).stdout).unwrap();
-    let _host = up(home, "host", &["join", "--no-training", ticket.trim()]);
-    wait_for_rounds(home, "host", 12);
-    let unshown = events(home, "host", "eval");
-    assert!(unshown.iter().all(|eval| eval["round"] == 0), "{unshown:?}");
-
-    let web = Page::serve(home, "host", &["--public", "--ticket"]);
-    let mut shown = 0;
-    for _ in 0..2 {
-        let round = || web.whole()["held_out"]["round"].as_u64();
-        until(home, "a newer loss is on the page", 120, || round() > Some(shown));
-        shown = round().unwrap();
-    }
-    let page = web.whole();
-    let sample = page["samples"].as_array().unwrap().last().unwrap();
-    assert!(sample["round"].as_u64() >= Some(5), "{page}");
 }
 
 #[test]

@@ -14,7 +14,10 @@ pub fn is_in_use(dir: &Path) -> bool {
 }
 
 /// Tells the peer that a page shows it, until the returned file is closed. The mark is a lock on the directory, so nothing is written.
-pub(crate) fn mark_as_shown(dir: &Path) -> std::io::Result<File> {
+///
+/// # Errors
+/// The directory cannot be opened or locked.
+pub fn mark_as_shown(dir: &Path) -> std::io::Result<File> {
     let folder = File::open(dir)?;
     folder.lock_shared()?;
     Ok(folder)

@@ -8,7 +8,7 @@
 //! The *agreed state* consists of the model's parameters and, if the run has one, the outer momentum. It is in the
 //! CPU's memory. GPUs compute with copies.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
@@ -409,9 +409,9 @@ impl AgreedModel {
         if members.is_empty() || !round.is_multiple_of(EVAL_ROUNDS) {
             return false;
         }
-        let mut selected = turn(round, members.len()).map(|at| members[at].member);
+        let own = members.iter().position(|one| one.member == self.setup.me);
         let has_time = self.setup.eval_every.is_none() && self.setup.budget.allows(self.started.elapsed());
-        let is_wanted = selected.any(|member| member == self.setup.me) || is_shown(self.setup.dir.path());
+        let is_wanted = wants_turn(round, own, members.len(), self.setup.dir.path());
         (has_time && is_wanted) || self.setup.keeping.measures()
     }
 
@@ -547,6 +547,11 @@ fn training_loss(record: &Record, me: PeerId) -> Option<f64> {
     Some(chosen.commit.stated_loss_micros() as f64 / 1e6)
 }
 
+/// Returns whether the peer in `dir` evaluates after `round` if it has the time. `own` is its position among the contributors.
+fn wants_turn(round: u64, own: Option<usize>, contributors: usize, dir: &Path) -> bool {
+    turn(round, contributors).any(|at| Some(at) == own) || is_shown(dir)
+}
+
 /// Returns the positions of the contributors that evaluate after `round`.
 fn turn(round: u64, contributors: usize) -> impl Iterator<Item = usize> {
     let turns = contributors.clamp(1, MAX_TURNS);
@@ -574,5 +579,19 @@ mod tests {
         };
         assert_eq!(within(15, 3), [0, 1, 2]);
         assert_eq!(within(40, 128), (0..128).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn a_peer_with_a_page_has_every_turn_even_without_work_of_its_own() {
+        let dir = tempfile::tempdir().unwrap();
+        let turns = |own| {
+            let rounds = (5..=40).step_by(5);
+            rounds.filter(|round| wants_turn(*round, own, 128, dir.path())).count()
+        };
+        let page = observer::peer_dir::mark_as_shown(dir.path()).unwrap();
+        assert_eq!([Some(3), None].map(turns), [8, 8]);
+        // Closing is not enough while another test's child process has a copy of the descriptor.
+        page.unlock().unwrap();
+        assert_eq!([Some(3), None].map(turns), [1, 0]);
     }
 }
