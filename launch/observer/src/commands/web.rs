@@ -1,8 +1,8 @@
 //! `murmur web`: a page that shows a run live.
 //!
-//! The command reads the files that a peer writes, as `murmur status` does, and runs in a process of its own. So watchers cannot slow the peer down,
+//! The command reads the files that a peer writes, as `murmur status` does, and runs in a process of its own. So further watchers cost the peer nothing,
 //! and the page also shows a peer that has stopped. The page cannot change anything. While the command runs, the peer evaluates the
-//! model as often as its time allows, because peers do not share their held-out losses and samples.
+//! model more often, because peers do not share their held-out losses and samples.
 //!
 //! Every user of a machine can reach its ports. So all paths begin with a secret, which only the printed address has, and
 //! `/metrics` alone also works without it. A page with `--public` has no secret, and shows only what [`visitors`] may learn.

@@ -5,6 +5,7 @@
 //! Further evaluations happen as far as the [`Budget`] allows, or as `--eval-every` asks. A run with an end gets a
 //! [curve](super::curve).
 
+use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -15,7 +16,7 @@ use datasets::{Vocabulary, conversations, token_id};
 use observer::events::Status;
 use observer::held_out::{HeldOutLosses, TaskCourse, TaskScore};
 use observer::output::describe;
-use observer::peer_dir::PeerDir;
+use observer::peer_dir::{PeerDir, is_shown};
 use trainer::eval::{HeldOut, held_out_loss, validation_loss};
 use trainer::generate::{GenerateOptions, generate};
 use trainer::model::Model;
@@ -49,6 +50,8 @@ const TIME_SHARE: f64 = 0.03;
 const GRACE: Duration = Duration::from_secs(3);
 /// With the points of a curve, they may take this share of the time until the run's end.
 const CURVE_SHARE: f64 = 0.05;
+/// While a page shows the peer, they may take this share, because peers do not share their losses and samples.
+const PAGE_SHARE: f64 = 0.1;
 /// Every peer evaluates so many models.
 const FIXED_POINTS: f64 = 3.0;
 
@@ -66,6 +69,12 @@ impl Budget {
     pub fn allows(&self, running: Duration) -> bool {
         let [all, latest] = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all + 2 * latest <= running.mul_f64(TIME_SHARE) + GRACE
+    }
+
+    /// Returns whether a page shows the peer in `dir`, and that peer can afford to renew the page's loss and sample.
+    pub fn allows_for_page(&self, running: Duration, dir: &Path) -> bool {
+        let [all, _] = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all <= running.mul_f64(PAGE_SHARE) + GRACE && is_shown(dir)
     }
 
     /// Returns whether a peer can afford a point of the curve, once it has `done` this share of its way to the run's end. The cost
@@ -408,6 +417,21 @@ mod tests {
             due.inspect(|_| budget.spend(minute)).count(),
             29,
             "the last model is the thirtieth"
+        );
+    }
+
+    #[test]
+    fn a_page_gets_an_early_evaluation_and_a_tenth_of_the_time() {
+        let (budget, dir) = (Budget::default(), tempfile::tempdir().unwrap());
+        let [evaluation, five_rounds] = [6, 30].map(Duration::from_secs);
+        assert!(!budget.allows_for_page(five_rounds, dir.path()));
+        let _page = observer::peer_dir::mark_as_shown(dir.path()).unwrap();
+        budget.spend(evaluation);
+        assert!(!budget.allows(five_rounds));
+        let due = (1..=10).filter(|turn| budget.allows_for_page(*turn * five_rounds, dir.path()));
+        assert_eq!(
+            Vec::from_iter(due.inspect(|_| budget.spend(evaluation))),
+            [1, 3, 5, 7, 9]
         );
     }
 

@@ -8,7 +8,7 @@
 //! The *agreed state* consists of the model's parameters and, if the run has one, the outer momentum. It is in the
 //! CPU's memory. GPUs compute with copies.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow};
 use coordinatorless::node::{ModelSource, NodeStatus, RecordWithShards, TrainerCommand, TrainerEvent};
 use coordinatorless::types::{Branch, Hash, PeerId, Record, Round};
-use observer::peer_dir::{PeerDir, is_shown};
+use observer::peer_dir::PeerDir;
 use tokio::sync::{oneshot, watch};
 use trainer::checkpoint;
 use trainer::local_round::set_threads;
@@ -402,17 +402,18 @@ impl AgreedModel {
     }
 
     /// Returns whether it is this peer's turn to evaluate. Every five rounds, the round's number selects some of the round's
-    /// contributors, if their budget allows. A peer with a page has every turn. A peer that keeps the best model for its user
+    /// contributors, if their budget allows. A peer with a page has every turn, and a larger budget. A peer that keeps the best model for its user
     /// evaluates each of these rounds, whatever its budget.
     fn has_turn(&self, record: &Record) -> bool {
         let (round, members) = (record.slot.round.0, &record.contributions);
         if members.is_empty() || !round.is_multiple_of(EVAL_ROUNDS) {
             return false;
         }
-        let own = members.iter().position(|one| one.member == self.setup.me);
-        let has_time = self.setup.eval_every.is_none() && self.setup.budget.allows(self.started.elapsed());
-        let is_wanted = wants_turn(round, own, members.len(), self.setup.dir.path());
-        (has_time && is_wanted) || self.setup.keeping.measures()
+        let (setup, running) = (&self.setup, self.started.elapsed());
+        let mut selected = turn(round, members.len()).map(|at| members[at].member);
+        let is_own_turn = setup.budget.allows(running) && selected.any(|member| member == setup.me);
+        let is_due = is_own_turn || setup.budget.allows_for_page(running, setup.dir.path());
+        (is_due && setup.eval_every.is_none()) || setup.keeping.measures()
     }
 
     fn evaluate(&self, root: Hash, must_happen: bool, done: Option<oneshot::Sender<()>>) {
@@ -547,11 +548,6 @@ fn training_loss(record: &Record, me: PeerId) -> Option<f64> {
     Some(chosen.commit.stated_loss_micros() as f64 / 1e6)
 }
 
-/// Returns whether the peer in `dir` evaluates after `round` if it has the time. `own` is its position among the contributors.
-fn wants_turn(round: u64, own: Option<usize>, contributors: usize, dir: &Path) -> bool {
-    turn(round, contributors).any(|at| Some(at) == own) || is_shown(dir)
-}
-
 /// Returns the positions of the contributors that evaluate after `round`.
 fn turn(round: u64, contributors: usize) -> impl Iterator<Item = usize> {
     let turns = contributors.clamp(1, MAX_TURNS);
@@ -579,19 +575,5 @@ mod tests {
         };
         assert_eq!(within(15, 3), [0, 1, 2]);
         assert_eq!(within(40, 128), (0..128).collect::<Vec<_>>());
-    }
-
-    #[test]
-    fn a_peer_with_a_page_has_every_turn_even_without_work_of_its_own() {
-        let dir = tempfile::tempdir().unwrap();
-        let turns = |own| {
-            let rounds = (5..=40).step_by(5);
-            rounds.filter(|round| wants_turn(*round, own, 128, dir.path())).count()
-        };
-        let page = observer::peer_dir::mark_as_shown(dir.path()).unwrap();
-        assert_eq!([Some(3), None].map(turns), [8, 8]);
-        // Closing is not enough while another test's child process has a copy of the descriptor.
-        page.unlock().unwrap();
-        assert_eq!([Some(3), None].map(turns), [1, 0]);
     }
 }
