@@ -299,6 +299,7 @@ pub enum AmendmentEvent {
     #[serde(rename = "amendment_passed")]
     Passed(PassedAmendment),
     /// The amendment has expired, another has passed or displaced it, or this peer has left the branch that passed it.
+    /// A peer does not report an amendment that closed while it was stopped.
     #[serde(rename = "amendment_closed")]
     Closed { id: Hash },
 }
