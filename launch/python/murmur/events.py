@@ -336,7 +336,7 @@ class AmendmentPassed(TypedDict):
 
 
 class AmendmentClosed(TypedDict):
-    """The amendment has expired, another has passed or displaced it, or this peer has left the branch that passed it."""
+    """The amendment has expired, another has passed or displaced it, or this peer has left the branch that passed it. A peer does not report an amendment that closed while it was stopped."""
 
     t: float
     ev: Literal["amendment_closed"]
