@@ -325,12 +325,12 @@ impl State {
         self.step(now, Input::Event(event)).effects
     }
 
-    /// Takes one input, and returns what to do about it.
+    /// Takes one input, and returns what to do about it. A time before that of the last input counts as that time.
     pub(crate) fn step(&mut self, now: Micros, input: Input<'_>) -> Outputs {
         if self.is_key_in_use() {
             return Outputs::default(); // the other process with this key continues
         }
-        self.ctx.now = now;
+        self.ctx.now = self.ctx.now.max(now);
         match input {
             Input::Start => self.on_start(),
             Input::Event(event) => self.on_event(event),
@@ -477,7 +477,7 @@ impl State {
     pub(crate) fn wake(&mut self, now: Micros) {
         // A peer that has seen the others crash must not wait for them because its machine stalls.
         let had_quorum = self.peers.has_quorum(&self.ctx);
-        self.ctx.now = now;
+        self.ctx.now = self.ctx.now.max(now);
         self.audits.on_behind(&self.ctx);
         if had_quorum {
             self.absence.on_return(&self.ctx, true);
