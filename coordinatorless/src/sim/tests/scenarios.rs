@@ -97,6 +97,18 @@ fn forty_storms_break_no_promise() {
 }
 
 #[test]
+fn a_clock_that_jumps_back_after_a_sum_does_not_end_training_before_it_began() {
+    let (conditions, scenario) = read_file("slices/storm");
+    all_hold(&with_validators(conditions), &Scenario { seed: 627, ..scenario }, 1);
+}
+
+#[test]
+fn a_rollback_that_was_written_on_a_discarded_branch_is_written_anew() {
+    let (conditions, scenario) = read_file("steering/storm");
+    all_hold(&conditions, &Scenario { seed: 86, ..scenario }, 1);
+}
+
+#[test]
 fn thirty_storms_of_liars_break_no_promise() {
     for name in ["storm_of_liars", "validators/storm"] {
         let (conditions, scenario) = read_file(name);

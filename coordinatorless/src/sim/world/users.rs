@@ -86,7 +86,9 @@ impl World {
         let Some(author) = author.filter(|_| is_due && passed_in(chain, number).is_none()) else {
             return;
         };
-        let is_open = |(old, _): &&(Amendment, Signed)| chain.check_amendment(&self.config, old).is_ok();
+        let is_open = |(old, _): &&(Amendment, Signed)| {
+            chain.check_amendment(&self.config, old).is_ok() && !self.restores_other_model(at, old)
+        };
         let known = self.users.proposed.get(&number).filter(is_open).cloned();
         let written = || {
             self.write(at, number, planned, author.id())
@@ -123,6 +125,15 @@ impl World {
         Some(amendment)
     }
 
+    /// Whether an amendment names a model that differs from the one in the records of peer `at`, such as that of a discarded
+    /// branch. A real peer refuses to vote for it.
+    fn restores_other_model(&self, at: usize, amendment: &Amendment) -> bool {
+        amendment.restore.is_some_and(|restore| {
+            let next = self.peers[at].disk.records.get(&restore.round.next());
+            next.is_some_and(|next| next.record.model_root != restore.model_root)
+        })
+    }
+
     fn vote(&mut self, at: usize) {
         let peer = &self.peers[at];
         let open = peer
@@ -139,6 +150,9 @@ impl World {
             let Some(planned) = self.users.script.amendments.get(number) else {
                 continue;
             };
+            if self.restores_other_model(at, &one.amendment) {
+                continue;
+            }
             if planned.no.contains(&at) {
                 self.cast(at, &keys, one.id, false);
             } else if planned.yes.contains(&at) || planned.author == Some(at) {
