@@ -22,7 +22,7 @@ use coordinatorless::chain::amendments::Ballot;
 use coordinatorless::config::RunConfig;
 use coordinatorless::node::NodeStatus;
 use coordinatorless::protocol::{Consent, OpenAmendment as Open};
-use coordinatorless::types::{Hash, Micros, PeerId, Round, micros};
+use coordinatorless::types::{Branch, Hash, Micros, PeerId, Round, micros};
 use futures::FutureExt;
 use observer::amendments::{AmendmentEvent, Amendments, Motion, OpenAmendment, PassedAmendment};
 use observer::awaited;
@@ -71,6 +71,8 @@ pub struct Voter {
     /// The start of this task, and the same moment in Unix seconds.
     began: (Instant, f64),
     checks: BTreeMap<Hash, Readiness>,
+    /// The branch on which these checks hold. Another one may have other models.
+    checked_on: Branch,
     /// The content of `amendments.json`.
     shown: Amendments,
     /// Whether that content is from before the start. The node hears of the amendments that are still open only later.
@@ -95,6 +97,7 @@ impl Voter {
             consent: Consent::default(),
             began: (Instant::now(), now()),
             checks: BTreeMap::new(),
+            checked_on: 0,
             shown,
             is_stored: true,
             setup,
@@ -148,6 +151,9 @@ impl Voter {
         let own = repairs.iter().chain(&portions).chain(&seats);
         plan.extend(own.flatten().map(|id| (*id, 0)));
         self.checks.retain(|id, _| open.iter().any(|one| one.id == *id));
+        if std::mem::replace(&mut self.checked_on, chain.agreed.branch) != chain.agreed.branch {
+            self.checks.clear();
+        }
         let wanted = open
             .iter()
             .filter(|one| plan.contains_key(&one.id) || self.outbox.has_wish(one.id));
