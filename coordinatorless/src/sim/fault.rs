@@ -1,5 +1,7 @@
 //! Faults of a simulated run: listed in the scenario, or drawn from the seed ([`Chaos`]).
 
+use std::collections::BTreeSet;
+
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 use serde::{Deserialize, Serialize};
@@ -107,10 +109,16 @@ impl Chaos {
     }
 
     /// The faults that this seed draws.
-    pub fn draw(&self, seed: u64, peers: usize) -> Vec<Fault> {
+    ///
+    /// At most two thirds of the `validators` lose their logs. With more, the run rightly waits for their owners (R19).
+    pub fn draw(&self, seed: u64, peers: usize, validators: &[usize]) -> Vec<Fault> {
         let seed = blake3::derive_key("murmur/v1/sim-chaos", &seed.to_le_bytes());
         let mut rng = ChaCha12Rng::from_seed(seed);
-        let mut all = Vec::new();
+        let (mut all, mut without_log) = (Vec::new(), BTreeSet::new());
+        let mut may_lose_log = |peer: usize| {
+            without_log.extend(validators.contains(&peer).then_some(peer));
+            !validators.contains(&peer) || 3 * without_log.len() <= 2 * validators.len()
+        };
         let span = (self.until_secs - self.from_secs).max(0.0);
         for _ in 0..self.faults {
             let at_secs = self.from_secs + rng.random_range(0.0..=1.0) * span;
@@ -136,7 +144,7 @@ impl Chaos {
                     fault(
                         end,
                         &one,
-                        if self.liars == 0 {
+                        if self.liars == 0 && may_lose_log(one[0]) {
                             FaultKind::RestartWithoutWal
                         } else {
                             FaultKind::Restart

@@ -216,11 +216,11 @@ impl Scenario {
         toml::to_string(self)
     }
 
-    /// The same scenario, with the random faults and liars of `chaos` written out.
-    pub fn expanded(&self) -> Self {
+    /// The same scenario, with the random faults and liars of `chaos` written out for a run with these `validators`.
+    pub fn expanded(&self, validators: &[usize]) -> Self {
         let mut all = self.clone();
         if let Some(chaos) = all.chaos.take() {
-            all.faults.extend(chaos.draw(self.seed, self.peers));
+            all.faults.extend(chaos.draw(self.seed, self.peers, validators));
             all.liars.extend(chaos.draw_liars(self.seed, self.peers));
             all.faults.sort_by(|a, b| a.at_secs.total_cmp(&b.at_secs));
         }

@@ -11,7 +11,7 @@ const MAX_RUNS: usize = 200;
 /// `scenario`.
 pub fn shrink_under(conditions: &Conditions, scenario: &Scenario) -> Option<(Scenario, Report)> {
     let play = |scenario: &Scenario| measure(conditions, scenario).report;
-    let mut best = scenario.expanded();
+    let mut best = scenario.expanded(&conditions.validators);
     let mut report = play(&best);
     let broken = report.violations.first()?.invariant;
     let mut tries = 0;

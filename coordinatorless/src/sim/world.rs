@@ -336,7 +336,7 @@ impl World {
     }
 
     pub fn under(conditions: &Conditions, scenario: &Scenario) -> Self {
-        let mut scenario = scenario.expanded();
+        let mut scenario = scenario.expanded(&conditions.validators);
         if let Some(absences) = &conditions.absences {
             absences.add_to(&mut scenario);
         }
