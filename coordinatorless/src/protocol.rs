@@ -325,7 +325,7 @@ impl State {
         self.step(now, Input::Event(event)).effects
     }
 
-    /// Takes one input, and returns what to do about it. A time before that of the last input counts as that time.
+    /// Takes one input, and returns what to do about it. The state's clock never runs back, even if `now` does.
     pub(crate) fn step(&mut self, now: Micros, input: Input<'_>) -> Outputs {
         if self.is_key_in_use() {
             return Outputs::default(); // the other process with this key continues

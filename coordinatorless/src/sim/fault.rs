@@ -110,14 +110,17 @@ impl Chaos {
 
     /// The faults that this seed draws.
     ///
-    /// At most two thirds of the `validators` lose their logs. With more, the run rightly waits for their owners (R19).
+    /// At most two thirds of the `validators` lose their logs. If more did, the run would wait for their owners (restart, R19).
     pub fn draw(&self, seed: u64, peers: usize, validators: &[usize]) -> Vec<Fault> {
         let seed = blake3::derive_key("murmur/v1/sim-chaos", &seed.to_le_bytes());
         let mut rng = ChaCha12Rng::from_seed(seed);
         let (mut all, mut without_log) = (Vec::new(), BTreeSet::new());
         let mut may_lose_log = |peer: usize| {
-            without_log.extend(validators.contains(&peer).then_some(peer));
-            !validators.contains(&peer) || 3 * without_log.len() <= 2 * validators.len()
+            if !validators.contains(&peer) {
+                return true;
+            }
+            without_log.insert(peer);
+            3 * without_log.len() <= 2 * validators.len()
         };
         let span = (self.until_secs - self.from_secs).max(0.0);
         for _ in 0..self.faults {

@@ -71,7 +71,7 @@ pub struct Voter {
     /// The start of this task, and the same moment in Unix seconds.
     began: (Instant, f64),
     checks: BTreeMap<Hash, Readiness>,
-    /// The branch on which these checks hold. Another one may have other models.
+    /// The branch on which `checks` were made. A rollback's model may differ on another branch.
     checked_on: Branch,
     /// The content of `amendments.json`.
     shown: Amendments,

@@ -86,10 +86,10 @@ impl World {
         let Some(author) = author.filter(|_| is_due && passed_in(chain, number).is_none()) else {
             return;
         };
-        let is_open = |(old, _): &&(Amendment, Signed)| {
+        let can_pass = |(old, _): &&(Amendment, Signed)| {
             chain.check_amendment(&self.config, old).is_ok() && !self.restores_other_model(at, old)
         };
-        let known = self.users.proposed.get(&number).filter(is_open).cloned();
+        let known = self.users.proposed.get(&number).filter(can_pass).cloned();
         let written = || {
             self.write(at, number, planned, author.id())
                 .map(|new| (new.clone(), new.sign(author)))
