@@ -16,7 +16,7 @@ from rehearsal import tables, written
 from rehearsal.computer import Computer
 from rehearsal.judge import Account, Bound, judge, judge_pay, judge_shares
 from rehearsal.play import claims_to_train
-from rehearsal.story import Act, draw
+from rehearsal.story import STEP_TOKENS, WAIT, Act, draw
 from rehearse import FAILED, PASSED, Outcome, summarize
 
 PROGRAM = Path(os.environ["MURMUR_BINARY"])
@@ -65,6 +65,15 @@ class Stories(unittest.TestCase):
         self.assertEqual(kinds, {(False, False), (False, True), (True, False), (True, True)})
         self.assertEqual({story.validators for story in stories}, {0, 1, 4})
         self.assertEqual({story.model for story in stories}, {"tiny", "lora", "slices", "sampled"})
+
+    def test_a_run_goes_on_after_a_cheat_begins_even_if_all_members_train(self) -> None:
+        stories = [draw(seed, NEW, JOIN) for seed in [498946041, *range(100)]]
+        for story, cheat in [(story, event) for story in stories for event in story.events if event.act == Act.CHEAT]:
+            arrivals = {0: 0} | {event.member: event.beat for event in story.events if event.act == Act.JOIN}
+            present = [(story.members[one], beat) for one, beat in arrivals.items() if beat <= cheat.beat]
+            training = [(member.steps, beat) for member, beat in present if not member.is_server]
+            steps_left = story.tokens // STEP_TOKENS - sum(steps * (cheat.beat - beat) for steps, beat in training)
+            self.assertGreater(steps_left / sum(steps for steps, _ in training), WAIT, story.name)
 
     def test_a_peer_that_names_a_wait_does_not_claim_to_train(self) -> None:
         self.assertTrue(claims_to_train("Healthy: 2 of 2 other members answer, and your work counts."))

@@ -146,8 +146,9 @@ def draw(seed: int, new: tables.Table, join: tables.Table) -> Story:
     plot = Plot(dice, members, validators, cheat)
     late = Random(f"{seed} latecomer")
     if len(members) < 4 and late.random() < (0.6 if validators else 0.15):
-        plot.latecomer(len(members), late.randint(0, 6))
+        beats_early = late.randint(0, 6)
         members = [*members, member(late, len(members), False)]
+        plot.latecomer(members[-1], beats_early)
     trusted = [number for number in plot.punctual if number not in plot.strangers]
     table, amendable = tables.settings(tables.SETTINGS_PAGE.read_text())
     table = tables.drawable(table, tables.FIXED_SETTINGS)
@@ -180,7 +181,7 @@ class Plot:
     """The events of a story. Those of different members may overlap."""
 
     def __init__(self, dice: Random, members: list[Member], validators: int, cheat: int | None) -> None:
-        self.dice, self.members, self.validators = dice, members, validators
+        self.dice, self.members, self.validators, self.cheat = dice, members, validators, cheat
         # The honest members that train.
         self.workers = [number for number, member in enumerate(members) if not member.is_server and number != cheat]
         self.strangers = [number for number in self.workers if validators and not members[number].has_pass]
@@ -260,10 +261,13 @@ class Plot:
         self.away[0] |= set(range(beat, beat + 100))
         self.events.append(Event(beat, Act.RETIRE, 0))
 
-    def latecomer(self, member: int, beats_early: int) -> None:
+    def latecomer(self, member: Member, beats_early: int) -> None:
         """A further member joins shortly before the last event, while the founder is there to give it a ticket."""
         beat = next(beat for beat in range(self.end() - beats_early, -99, -1) if beat not in self.away[0])
-        self.events.append(Event(max(beat, 0), Act.JOIN, member))
+        self.events.append(Event(max(beat, 0), Act.JOIN, len(self.members)))
+        self.workers.append(len(self.members))
+        self.members = [*self.members, member]
+        self.away.append(set(range(beat + 1)))
 
     def tokens(self) -> int:
         """Returns a length with which the run ends some rounds after the last event."""
@@ -272,4 +276,6 @@ class Plot:
             # The run waits while a third of the validators are away.
             absent = {beat: sum(beat in away for away in self.away[: self.validators]) for beat in beats}
             beats = {beat for beat in beats if 3 * absent[beat] < self.validators}
-        return STEP_TOKENS * sum(self.members[one].steps * len(beats - self.away[one]) for one in self.workers)
+        # A cheat's steps count until it is caught. A run that it could complete early would leave no rounds for that.
+        training = self.workers if self.cheat is None else [*self.workers, self.cheat]
+        return STEP_TOKENS * sum(self.members[one].steps * len(beats - self.away[one]) for one in training)
