@@ -43,6 +43,8 @@ struct LocalRound {
 #[derive(Default)]
 pub(in crate::protocol) struct Training {
     local: Option<LocalRound>,
+    /// Whether this validator has had a backlog of audits in the round in progress.
+    pub had_backlog: bool,
     /// The time of the last decision, or of this peer's start. Training time is measured from here.
     measured_from: Micros,
     /// The start of the training time that `spent` does not include yet. `None` if this peer is not training.
@@ -56,6 +58,7 @@ impl Training {
     /// if it runs. After a regroup (members continue on a new branch because the quorum was lost), the new branch may
     /// assign the same work, which then goes on.
     pub fn start_round(&mut self, ctx: &Context, out: &mut Outbox) {
+        self.had_backlog = false;
         // If the batches and the record before the round are the same, so is the whole task.
         let is_wanted = |local: &LocalRound| {
             local.task.parent == ctx.chain.agreed.record && local.task.batches == ctx.assignment.of(&ctx.me())
@@ -73,9 +76,9 @@ impl Training {
         let Some(model_root) = ctx.model.filter(|_| self.local.is_none()) else {
             return;
         };
-        let until = ctx.now + micros(ctx.settings.timing.train_secs);
+        let until = self.time_limit(ctx);
         let task = ctx.chain.training_task(&ctx.config, &ctx.me(), until);
-        if task.batches.is_empty() {
+        if task.batches.is_empty() || (self.had_backlog && until <= ctx.now) {
             return;
         }
         self.running_since = Some(ctx.now);
@@ -87,6 +90,18 @@ impl Training {
             update: None,
         });
         out.push(Effect::Train(task));
+    }
+
+    /// Returns the end of a training that begins now. After a backlog, half of the usual time for the exchange must remain before
+    /// the deadline, or the round would end without the update.
+    fn time_limit(&self, ctx: &Context) -> Micros {
+        let timing = &ctx.settings.timing;
+        let (train, collect) = (micros(timing.train_secs), micros(timing.collect_secs));
+        let latest = ctx.deadline.at().saturating_sub(collect.saturating_sub(train) / 2);
+        match self.had_backlog {
+            true => latest.min(ctx.now + train),
+            false => ctx.now + train,
+        }
     }
 
     /// Moves the end of the running task to now, so that the steps so far can count.

@@ -14,7 +14,9 @@ impl State {
         let trains = !self.ctx.leaving && !self.ctx.is_finished() && self.ctx.is_member(&self.ctx.me());
         if trains && !self.ctx.observing && !self.ctx.is_waiting && !self.regrouping.is_recovering() {
             self.publish_commit();
-            let is_free = !self.ctx.is_server && !self.audits.is_behind(&self.ctx, &self.peers);
+            let is_behind = self.audits.is_behind(&self.ctx, &self.peers);
+            self.training.had_backlog |= is_behind;
+            let is_free = !self.ctx.is_server && !is_behind;
             // A run with validators never forks, so a member that has followed it loses no work while they are away.
             let has_followed = self.ctx.chain.agreed.round > Round(0) && !self.absence.is_returning();
             let is_current = has_followed && self.ctx.chain.has_validators();
