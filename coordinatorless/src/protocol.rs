@@ -163,6 +163,7 @@ pub(crate) use checks::audits::AuditStage;
 pub use round::deadline::longest_round_secs;
 pub use round::departure::UnopenedRound;
 pub use round::peers::first_sequence;
+pub use state::standby::has_undecided_update;
 pub use steering::amendments::OpenAmendment;
 pub use steering::consent::Consent;
 
@@ -268,7 +269,7 @@ impl State {
             observing: false,
             leaving: false,
             is_server: false,
-            stands_by: false,
+            standby: None,
             is_waiting: false,
             judged_model: None,
             last_round: setup.last_round,

@@ -267,7 +267,7 @@ impl NodeBuilder {
         Self { is_server, ..self }
     }
 
-    /// Sets whether this peer only stays until another member can take its votes. The node then stops by itself.
+    /// Sets whether this peer only stays to pass on its votes or its update. The node then stops by itself.
     pub fn standing_by(self, stands_by: bool) -> Self {
         Self { stands_by, ..self }
     }
@@ -519,7 +519,7 @@ impl Driver {
             self.fire_timers()?;
             self.start_if_gathered()?;
             if self.state.is_relieved() {
-                self.leave(Command::Leave)?;
+                self.leave(Command::LeaveWhenOpened)?;
             }
             self.storage.follow(self.state.chain());
             if self.is_over() || (!self.state.is_server() && self.is_past_the_end()?) {

@@ -86,8 +86,8 @@ pub(super) struct Context {
     pub leaving: bool,
     /// Whether this peer only keeps and serves data. It neither trains nor audits.
     pub is_server: bool,
-    /// Whether this peer rests, and stays only until another member can take its votes.
-    pub stands_by: bool,
+    /// The round in which this peer began to stand by, if it rests and stays only to pass on its votes or its update.
+    pub standby: Option<Round>,
     /// Whether this founder holds round 1 back until it has gathered members (R40).
     pub is_waiting: bool,
     /// If set, this peer is in no hurry to end the run with a model that has another root.

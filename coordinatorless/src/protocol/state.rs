@@ -6,5 +6,5 @@ mod inbox;
 mod own_work;
 mod queries;
 mod slicing;
-mod standby;
+pub(super) mod standby;
 mod voting;

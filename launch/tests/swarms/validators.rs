@@ -189,3 +189,47 @@ fn four_validators_survive_one_crash_wait_after_two_and_pay_the_strangers() {
         assert!(events(home, "a", "audit").iter().any(is_match));
     }
 }
+
+#[test]
+fn a_member_that_rests_while_the_validator_is_away_is_paid_for_its_finished_round() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    run_file(home, "evening", RUN);
+    let a = up(home, "a", &["new", "run.toml", "--open"]);
+    wait(home, "a", &["round>=1"]);
+    let b = up(home, "b", &["join", "--spare-disk=true", &must(home, "invite --dir a")]);
+    wait(home, "b", &["members>=2"]);
+    until(home, "b earns points", 150, || {
+        status(home, "b")["me"]["points"].as_u64() > Some(0)
+    });
+    drop(a);
+    until(home, "b waits", 90, || {
+        status_says(home, "b", &["waits for its validators"])
+    });
+    let last_round = || events(home, "b", "round_trained").last().unwrap()["round"].as_u64();
+    let decided = || status(home, "b")["round"].as_u64();
+    until(home, "b finishes its update", 90, || last_round() > decided());
+    let round = last_round();
+    must(home, "rest 2h --dir b");
+    until(home, "b stands by", 90, || {
+        status_says(home, "b", &["has finished an update", "Resting for"])
+    });
+
+    let a = up(home, "a", &["join"]);
+    until(home, "b rests fully", 120, || {
+        status_says(home, "b", &["health Resting for"])
+    });
+    let id = status(home, "b")["me"]["id"].clone();
+    let records = events(home, "a", "round_decided");
+    let record = records.iter().find(|one| one["round"].as_u64() == round).unwrap();
+    assert!(record["contributors"].as_array().unwrap().contains(&id), "{record}");
+    assert_eq!(last_round(), round, "a resting peer trains no further round");
+
+    // The end settles all audits.
+    amend(home, "end_tokens=1", &[]);
+    wait(home, "a", &["ended"]);
+    let ledger = json(&murmur(home, &["ledger", "show", "--dir", "a", "--json"]));
+    let mut accounts = ledger["members"].as_array().unwrap().iter();
+    assert_eq!(accounts.find(|one| one["id"] == id).unwrap()["unpaid"], 0, "{ledger}");
+    drop((a, b));
+}

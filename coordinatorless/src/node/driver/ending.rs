@@ -64,7 +64,7 @@ impl Driver {
             && !self.shutdown.awaits_model(wall, is_behind);
         if is_due && let Some(round) = self.state.withdrawn_round() {
             self.notice(Notice::Warning(format!(
-                "this peer stops before round {round} has ended, so it withdraws its update, which earns no points; all earlier work counts"
+                "this peer signs off before round {round} has ended, so its update earns points only if it is back before the validators end that round; all earlier work counts"
             )));
         } else if is_due && let Some(round) = self.state.lost_update() {
             self.notice(Notice::Warning(format!(

@@ -3,16 +3,26 @@
 //! It serves data, and decides rounds only while another peer wants to train. It signs off once that peer has delivered
 //! work, because the peer then has the model, and can inherit the votes.
 //!
+//! With validators, a member stands by if its rest has begun while its finished update waited for their quorum. It offers that
+//! update until a record ends the round, and then signs off like any leaver (R47).
+//!
 //! A caretaker holds its rounds back in the same way while no worker is online, and otherwise has no reason to wait for a deadline.
 
-use crate::protocol::State;
+use crate::chain::ChainState;
 use crate::protocol::round::caretaker;
+use crate::protocol::{State, wal};
 use crate::types::PeerId;
+
+/// Whether the entries of a write-ahead log have an update for the round that the validators of `chain` must still end.
+pub fn has_undecided_update(chain: &ChainState, entries: &[Vec<u8>]) -> bool {
+    let commits = wal::read(entries).commits;
+    chain.has_validators() && commits.iter().any(|commit| commit.slot.round > chain.agreed.round)
+}
 
 impl State {
     /// Lets this peer stand by, if it `rests`.
     pub(crate) fn standing_by(mut self, rests: bool) -> Self {
-        self.ctx.stands_by = rests;
+        self.ctx.standby = rests.then_some(self.ctx.height().1);
         self.ctx.is_server |= rests;
         self
     }
@@ -37,7 +47,8 @@ impl State {
         if self.is_lone_caretaker() {
             return !self.has_news();
         }
-        self.ctx.stands_by && !self.pool.has_joiners() && self.workers().next().is_none()
+        let is_last_voter = self.ctx.standby.is_some() && !self.ctx.chain.has_validators();
+        is_last_voter && !self.pool.has_joiners() && self.workers().next().is_none()
     }
 
     /// Whether a record without work would have a purpose.
@@ -59,15 +70,21 @@ impl State {
         }
     }
 
-    /// Whether this peer stands by, and the run can do without it. It should sign off. After training no votes pass on, so it stays.
+    /// Whether this peer stands by, and the run can do without it. It should sign off. After training no votes pass on, so the last
+    /// voter stays.
     pub(crate) fn is_relieved(&self) -> bool {
         let (ctx, chain) = (&self.ctx, &self.ctx.chain);
+        let Some(first_round) = ctx.standby else {
+            return false;
+        };
+        if chain.has_validators() {
+            return chain.agreed.round >= first_round;
+        }
         let has_delivered = |id: PeerId| {
             !chain.members.is_on_probation(&id)
                 && chain.member(&id).is_some_and(|one| one.worked_in(chain.agreed.round))
         };
-        ctx.stands_by
-            && !chain.is_trained(&ctx.config)
+        !chain.is_trained(&ctx.config)
             && (!chain.deciders(&ctx.config).holds_last_votes(&ctx.me()) || self.workers().any(has_delivered))
     }
 }

@@ -3,6 +3,7 @@
 use super::bench::Bench;
 use super::*;
 use crate::protocol::event::Event;
+use crate::protocol::has_undecided_update;
 use crate::sim::world::World;
 use crate::types::*;
 use crate::wire::{Body, Signed};
@@ -28,6 +29,11 @@ fn quick_run(validators: usize, seed: u64, faults: Vec<Fault>) -> (Conditions, S
 
 /// Four validators on the bench, which have decided three rounds.
 fn four_validators(seed: u64) -> Bench {
+    validators_on_bench(4, seed)
+}
+
+/// Four peers on the bench, which have decided three rounds. So many of the first ones are validators.
+fn validators_on_bench(validators: usize, seed: u64) -> Bench {
     let scenario = Scenario {
         seed,
         vesting_rounds: 1500,
@@ -36,9 +42,8 @@ fn four_validators(seed: u64) -> Bench {
     let mut config = scenario.config();
     // The deadline allows for updates of this size.
     config.storage.max_contribution_bytes = crate::spread::MAX_SHARD;
-    with_validators(among_friends())
-        .appoint_validators(&scenario, &mut config)
-        .unwrap();
+    let (conditions, _) = quick_run(validators, seed, Vec::new());
+    conditions.appoint_validators(&scenario, &mut config).unwrap();
     let mut bench = Bench::of(scenario, config, SECOND / 2);
     assert!(
         bench.until(60, |bench| (0..4).all(|at| bench.round(at) == Round(3))),
@@ -192,6 +197,38 @@ fn a_leaver_stays_until_its_round_is_opened_or_else_withdraws_it() {
 }
 
 #[test]
+fn the_validators_wait_for_the_update_of_a_member_that_stands_by() {
+    let mut bench = validators_on_bench(1, 1);
+    let (member, id) = (1, bench.scenario.keys(1).id());
+    let has_update = |bench: &Bench| {
+        let peer = &bench.peers[member];
+        has_undecided_update(peer.state.as_ref().unwrap().chain(), &peer.wal)
+    };
+    assert!(!has_update(&bench));
+    bench.crash(0);
+    assert!(bench.until(10, has_update), "{}", bench.tell());
+    bench.event(member, Event::Leave);
+    bench.crash(member);
+    bench.start(member, true);
+    let resting = &mut bench.peers[member].state;
+    *resting = resting.take().map(|state| state.standing_by(true));
+    let is_relieved = |bench: &Bench| bench.peers[member].state.as_ref().unwrap().is_relieved();
+    assert!(!bench.until(600, is_relieved));
+
+    // The others' updates arrive first.
+    bench.lost =
+        |_, _, message| message.signer == Scenario::default().keys(1).id() && matches!(message.body, Body::Commit(_));
+    bench.start(0, true);
+    bench.until(5, |_| false);
+    bench.lost = |_, _, _| false;
+    assert!(bench.until(60, is_relieved), "{}", bench.tell());
+    let record = &bench.peers[member].records.last().unwrap().record;
+    assert_eq!(record.slot.round, Round(4));
+    assert!(record.contributions.iter().any(|one| one.member == id));
+    assert!(!has_update(&bench));
+}
+
+#[test]
 fn a_member_that_restarts_while_the_run_waits_does_not_train_its_round_again() {
     let faults = vec![
         fault(5.0, &[2, 3], FaultKind::Crash),
@@ -206,6 +243,43 @@ fn a_member_that_restarts_while_the_run_waits_does_not_train_its_round_again() {
     let work = &measured.records[0].record.contributions;
     assert!(work.iter().any(|one| one.member == scenario.keys(4).id()));
     assert!(measured.report.virtual_secs < 120.0, "{}", measured.report.virtual_secs);
+}
+
+/// Lets a sole validator's audits of round 4 take so long. Returns the time limit of its training in round 6, if it begins any,
+/// and the end of that round. Both count from the round's beginning.
+fn round_after_slow_audits(audit_secs: u64) -> (Option<Micros>, Micros) {
+    let mut bench = validators_on_bench(1, 1);
+    let mut reach = |round: u64, audit_time: Micros| {
+        bench.audit_time = audit_time;
+        assert!(
+            bench.until(60, |bench| bench.round(0) == Round(round)),
+            "{}",
+            bench.tell()
+        );
+        bench.now
+    };
+    reach(4, audit_secs * SECOND);
+    let (began, ended) = (reach(5, SECOND / 4), reach(6, SECOND / 4));
+    let task = bench.peers[0].tasks.iter().find(|task| task.round == Round(6));
+    (task.map(|task| task.until - began), ended - began)
+}
+
+#[test]
+fn a_validator_with_a_backlog_trains_only_for_the_time_that_is_left() {
+    let (limit, deadline) = round_after_slow_audits(50);
+    assert_eq!(limit, None);
+    let limits = Vec::from_iter((1..=deadline / SECOND + 1).map(|secs| round_after_slow_audits(secs).0));
+    // The run has 4 seconds for training, and 2 for the exchange.
+    assert!(limits[0].is_some_and(|limit| limit >= 4 * SECOND), "{limits:?}");
+    assert!(
+        limits.iter().flatten().all(|limit| limit + SECOND <= deadline),
+        "{limits:?}"
+    );
+    assert!(
+        limits.iter().flatten().count() as u64 >= deadline / SECOND - 2,
+        "{limits:?}"
+    );
+    assert_eq!(limits.last(), Some(&None));
 }
 
 #[test]

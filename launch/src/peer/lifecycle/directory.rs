@@ -8,6 +8,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use coordinatorless::config::RunConfig;
 use coordinatorless::net::stored_addresses;
+use coordinatorless::protocol::has_undecided_update;
 use coordinatorless::store::{Store, StoreError};
 use coordinatorless::types::PeerId;
 use coordinatorless::wire::Keys;
@@ -78,7 +79,7 @@ impl OpenPeer {
                 Role::Trainer
             },
             has_joined,
-            is_last_voter: has_joined && self.is_last_voter()?,
+            must_stand_by: has_joined && self.must_stand_by()?,
             allowance,
         })
     }
@@ -88,12 +89,14 @@ impl OpenPeer {
         allowance(&self.dir, &self.local, &Traffic::read(self.dir.path()))
     }
 
-    fn is_last_voter(&self) -> Result<bool> {
+    fn must_stand_by(&self) -> Result<bool> {
         let me = self.keys.id();
         let config = self.dir.run_config()?;
         let has_met_others = stored_addresses(self.dir.path()).iter().any(|other| other.id != me);
-        Ok(has_met_others
-            && newest_state(&self.store)?.is_some_and(|chain| chain.deciders(&config).holds_last_votes(&me)))
+        let Some(chain) = newest_state(&self.store)?.filter(|_| has_met_others) else {
+            return Ok(false);
+        };
+        Ok(chain.deciders(&config).holds_last_votes(&me) || has_undecided_update(&chain, &self.store.wal_entries()?))
     }
 
     /// Whether this peer has created its run alone, and has not worked in it yet.

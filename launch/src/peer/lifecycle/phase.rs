@@ -11,7 +11,8 @@ pub enum Role {
     Trainer,
     /// `--no-training`.
     Server,
-    /// The peer rests, but stays reachable, because no other member could work without its votes.
+    /// The peer rests, but stays reachable, because no other member could work without its votes, or because the validators
+    /// have not counted its last update.
     Standby,
 }
 
@@ -77,8 +78,8 @@ pub struct Found {
     /// The role that the peer's options ask for.
     pub role: Role,
     pub has_joined: bool,
-    /// Whether the peer holds the run's last votes, and has met a peer that could take them.
-    pub is_last_voter: bool,
+    /// Whether the peer has the run's last votes or an update to pass on before it rests.
+    pub must_stand_by: bool,
     pub allowance: Allowance,
 }
 
@@ -149,7 +150,7 @@ pub fn next(phase: Phase, event: Event, invocation: &Invocation) -> Phase {
 }
 
 fn stands_by(found: Found, invocation: &Invocation) -> bool {
-    found.is_last_voter && found.allowance == Allowance::Rest && invocation.last_round.is_none()
+    found.must_stand_by && found.allowance == Allowance::Rest && invocation.last_round.is_none()
 }
 
 fn after_signal(phase: Phase, signal: StopSignal, mode: Mode) -> Phase {
@@ -182,7 +183,7 @@ fn end(phase: Phase, outcome: Outcome, mode: Mode) -> End {
         (_, Outcome::Failed(_)) if phase.role() == Role::Standby => End::Rest,
         (_, Outcome::Failed(code)) => End::Failed(code),
         (_, Outcome::RunEnded) => End::Done,
-        // A peer that stands by stops by itself when another member has taken its votes.
+        // A peer that stands by stops by itself when the others have taken its votes or its update.
         (Leaving(_, Reason::Schedule) | Running(Role::Standby), _) => End::Restart,
         _ => End::Done,
     }

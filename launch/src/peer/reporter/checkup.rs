@@ -221,7 +221,7 @@ impl Checkup {
         };
         let found = [
             self.gathering.as_ref().map(|text| Kind::Gathering.harmless(text)),
-            self.of_standby(),
+            self.of_standby(node),
             ending::of_removed(node, config, &self.me),
             of_validators()
                 .or_else(|| ending::of_onlooker(node, config, self.place, is_stuck))
@@ -322,15 +322,18 @@ impl Checkup {
     }
 
     /// Returns the health of a peer that stands by in a rest.
-    fn of_standby(&self) -> Option<Condition> {
+    fn of_standby(&self, node: &NodeStatus) -> Option<Condition> {
         let dir = self.dir.path();
+        let reason = match node.chain.has_validators() {
+            true => {
+                "This peer has finished an update, so it stays reachable without training until the validators have ended that round."
+            }
+            false => {
+                "This peer holds the run's last votes, so it stays reachable without training until another member wakes and takes them."
+            }
+        };
         let (cause, text) = match due(dir, self.standby.as_ref()?, &Traffic::read(dir), now()) {
-            Some(rest) => (
-                Cause::Resting,
-                format!(
-                    "This peer holds the run's last votes, so it stays reachable without training until another member wakes and takes them. {rest}"
-                ),
-            ),
+            Some(rest) => (Cause::Resting, format!("{reason} {rest}")),
             None => (Cause::Starting, "Starting: this peer no longer stands by.".to_owned()),
         };
         Some(Kind::StandingBy.with(cause, text))

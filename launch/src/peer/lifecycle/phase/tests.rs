@@ -34,12 +34,12 @@ fn events() -> Vec<Event> {
     );
     for allowance in [Work, Rest, Offline] {
         all.extend([Accepted(allowance), Tick(allowance)]);
-        for (has_joined, is_last_voter) in [(false, false), (true, false), (true, true)] {
+        for (has_joined, must_stand_by) in [(false, false), (true, false), (true, true)] {
             all.extend([Trainer, Server].map(|role| {
                 Opened(Found {
                     role,
                     has_joined,
-                    is_last_voter,
+                    must_stand_by,
                     allowance,
                 })
             }));
@@ -119,11 +119,11 @@ fn every_event_in_every_phase_of_every_start_keeps_the_rules() {
 
 #[test]
 fn a_member_rests_stands_by_and_wakes() {
-    let opened = |has_joined, is_last_voter, allowance| {
+    let opened = |has_joined, must_stand_by, allowance| {
         Opened(Found {
             role: Trainer,
             has_joined,
-            is_last_voter,
+            must_stand_by,
             allowance,
         })
     };
