@@ -86,8 +86,10 @@ pub(super) struct Context {
     pub leaving: bool,
     /// Whether this peer only keeps and serves data. It neither trains nor audits.
     pub is_server: bool,
-    /// The round in which this peer began to stand by, if it rests and stays only to pass on its votes or its update.
-    pub standby: Option<Round>,
+    /// Whether this peer rests, and stays only to pass on its votes or its update.
+    pub stands_by: bool,
+    /// The round of the update that this peer has finished before its rest, if it stands by in a run with validators.
+    pub offered_round: Option<Round>,
     /// Whether this founder holds round 1 back until it has gathered members (R40).
     pub is_waiting: bool,
     /// If set, this peer is in no hurry to end the run with a model that has another root.
@@ -164,6 +166,16 @@ impl Context {
     /// Whether the round in progress has no training (R31).
     pub fn is_idle(&self) -> bool {
         self.chain.is_idle(&self.config)
+    }
+
+    /// Whether this peer stands by with an update for the round in progress.
+    pub fn offers_update(&self) -> bool {
+        self.offered_round == Some(self.height().1)
+    }
+
+    /// Whether this peer stands by in a run with validators, and has no update left to offer.
+    pub fn has_nothing_to_offer(&self) -> bool {
+        self.stands_by && self.chain.has_validators() && !self.offers_update()
     }
 
     /// Whether the round in progress sums by slice (R35).

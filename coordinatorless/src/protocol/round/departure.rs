@@ -2,8 +2,8 @@
 //!
 //! A round is paid only if its member opens it to the validators, which ask after the record (R47). So a leaver stays for that
 //! record, and then for their requests. If it stops before the record, its update is *withdrawn*: the record leaves the update out,
-//! so no opening is missing. A member that returns within the round sends the same update again. One that goes to rest returns at
-//! once, and stands by.
+//! so no opening is missing. A member that returns within the round sends the same update again. One that goes to rest stands by
+//! with its update, if it may use the network.
 
 use super::contributions::Contributions;
 use super::peers::Peers;

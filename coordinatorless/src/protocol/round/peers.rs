@@ -279,9 +279,7 @@ impl Peers {
         // A leaver delivers nothing further, so no proposer or summer should wait for it. That may be this peer itself.
         let has_finished = ctx.leaving && !was_away && own.is_some_and(|own| !held.contains(&own));
         // The validators must wait for the update of a member that stands by.
-        let has_update = own.is_some_and(|own| held.contains(&own));
-        let offers_update = ctx.standby.is_some() && ctx.chain.has_validators() && has_update;
-        let only_serves = (ctx.is_server && !offers_update) || has_finished || ctx.observing;
+        let only_serves = (ctx.is_server && !ctx.offers_update()) || has_finished || ctx.observing;
         if only_serves {
             self.servers.insert(ctx.me());
         } else if !ctx.leaving {

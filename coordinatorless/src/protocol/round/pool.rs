@@ -88,7 +88,7 @@ impl Pool {
     /// Whether this peer wants to be a member, or to remain one.
     pub fn wants_place(&self, ctx: &Context) -> bool {
         let has_left = ctx.leaving || ctx.is_through() || ctx.chain.has_ended(&ctx.config);
-        !has_left && (self.join.is_some() || ctx.is_member(&ctx.me()))
+        !has_left && !ctx.has_nothing_to_offer() && (self.join.is_some() || ctx.is_member(&ctx.me()))
     }
 
     /// Returns the address that this peer wants in the ledger; `None` if it never asks to join. A peer without an address keeps

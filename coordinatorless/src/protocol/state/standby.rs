@@ -20,9 +20,12 @@ pub fn has_undecided_update(chain: &ChainState, entries: &[Vec<u8>]) -> bool {
 }
 
 impl State {
-    /// Lets this peer stand by, if it `rests`.
+    /// Lets this peer stand by, if it `rests`. Call it before [`Self::with_accumulators`], so that it sees the log as
+    /// [`has_undecided_update`] did. The peer would otherwise stop at once, and stand by again and again.
     pub(crate) fn standing_by(mut self, rests: bool) -> Self {
-        self.ctx.standby = rests.then_some(self.ctx.height().1);
+        let logged = self.logged_commits.iter().map(|commit| commit.slot.round).max();
+        self.ctx.offered_round = logged.filter(|_| rests && self.ctx.chain.has_validators());
+        self.ctx.stands_by = rests;
         self.ctx.is_server |= rests;
         self
     }
@@ -47,7 +50,7 @@ impl State {
         if self.is_lone_caretaker() {
             return !self.has_news();
         }
-        let is_last_voter = self.ctx.standby.is_some() && !self.ctx.chain.has_validators();
+        let is_last_voter = self.ctx.stands_by && !self.ctx.chain.has_validators();
         is_last_voter && !self.pool.has_joiners() && self.workers().next().is_none()
     }
 
@@ -74,17 +77,15 @@ impl State {
     /// voter stays.
     pub(crate) fn is_relieved(&self) -> bool {
         let (ctx, chain) = (&self.ctx, &self.ctx.chain);
-        let Some(first_round) = ctx.standby else {
-            return false;
-        };
         if chain.has_validators() {
-            return chain.agreed.round >= first_round;
+            return ctx.has_nothing_to_offer();
         }
         let has_delivered = |id: PeerId| {
             !chain.members.is_on_probation(&id)
                 && chain.member(&id).is_some_and(|one| one.worked_in(chain.agreed.round))
         };
-        !chain.is_trained(&ctx.config)
+        ctx.stands_by
+            && !chain.is_trained(&ctx.config)
             && (!chain.deciders(&ctx.config).holds_last_votes(&ctx.me()) || self.workers().any(has_delivered))
     }
 }

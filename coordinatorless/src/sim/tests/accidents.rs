@@ -210,8 +210,12 @@ fn the_validators_wait_for_the_update_of_a_member_that_stands_by() {
     bench.event(member, Event::Leave);
     bench.crash(member);
     bench.start(member, true);
-    let resting = &mut bench.peers[member].state;
-    *resting = resting.take().map(|state| state.standing_by(true));
+    let log = bench.peers[member].wal.clone();
+    let stand_by = |bench: &mut Bench| {
+        let resting = &mut bench.peers[member].state;
+        *resting = resting.take().map(|state| state.standing_by(true));
+    };
+    stand_by(&mut bench);
     let is_relieved = |bench: &Bench| bench.peers[member].state.as_ref().unwrap().is_relieved();
     assert!(!bench.until(600, is_relieved));
 
@@ -226,6 +230,13 @@ fn the_validators_wait_for_the_update_of_a_member_that_stands_by() {
     assert_eq!(record.slot.round, Round(4));
     assert!(record.contributions.iter().any(|one| one.member == id));
     assert!(!has_update(&bench));
+
+    // A peer that has fetched later records before its start has nothing to offer.
+    bench.crash(member);
+    bench.peers[member].wal = log;
+    bench.start(member, true);
+    stand_by(&mut bench);
+    assert!(is_relieved(&bench));
 }
 
 #[test]

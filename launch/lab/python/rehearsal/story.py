@@ -276,6 +276,6 @@ class Plot:
             # The run waits while a third of the validators are away.
             absent = {beat: sum(beat in away for away in self.away[: self.validators]) for beat in beats}
             beats = {beat for beat in beats if 3 * absent[beat] < self.validators}
-        # A cheat's steps count until it is caught. A run that it could complete early would leave no rounds for that.
+        # A cheat counts like a worker. Otherwise its steps could complete the run before an audit has caught it.
         training = self.workers if self.cheat is None else [*self.workers, self.cheat]
         return STEP_TOKENS * sum(self.members[one].steps * len(beats - self.away[one]) for one in training)

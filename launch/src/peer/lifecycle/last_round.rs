@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use super::machine::Machine;
-use super::phase::{Event, Phase, Reason};
+use super::phase::{Event, Phase, Reason, Role};
 use super::shared::Shared;
 use crate::peer::attendance;
 
@@ -45,7 +45,11 @@ impl LastRound {
         };
         let is_scheduled = |phase| matches!(phase, Phase::Leaving(_, Reason::Schedule));
         if is_scheduled(self.machine.phase()) {
-            complain(&format!("{}, and rests afterwards", reason_to_stay(unopened)));
+            let next = match self.machine.phase().role() {
+                Role::Standby => "",
+                Role::Trainer | Role::Server => ", and rests afterwards",
+            };
+            complain(&format!("{}{next}", reason_to_stay(unopened)));
             self.machine.until(|phase| !is_scheduled(phase)).await;
             stopped_at = Instant::now();
         }

@@ -12,7 +12,7 @@ pub enum Role {
     /// `--no-training`.
     Server,
     /// The peer rests, but stays reachable, because no other member could work without its votes, or because the validators
-    /// have not counted its last update.
+    /// must still end the round of its last update.
     Standby,
 }
 

@@ -10,7 +10,7 @@ use observer::events::{Entry, Event, EventLog};
 use observer::output::{describe, exit_code, quoted, ruined};
 
 use super::needs;
-use super::phase::Outcome;
+use super::phase::{Outcome, Role};
 use super::shared::Shared;
 use crate::peer::remedy;
 use crate::peer::reporter::ASK_THE_OTHERS;
@@ -65,8 +65,8 @@ impl Summary {
             } else if reached.is_some_and(|((round, _), wanted)| round.0 >= wanted) {
                 progress = Outcome::LastRound;
             }
-            // A user who stops the peer has not asked for a result.
-            if !shared.is_stopping() {
+            // A user who stops the peer, or lets it rest, has not asked for a result.
+            if !shared.is_stopping() && shared.role != Role::Standby {
                 if !progress.has_run_ended() {
                     result = result.and(must_not_be_stranded(shared, &last.chain));
                 }

@@ -184,7 +184,7 @@ impl Supervisor {
             Phase::Over(End::Rest) => {
                 if let Err(error) = result {
                     tracing::warn!(
-                        "this peer cannot stay reachable in its rest, so the other members wait for it: {error:#}"
+                        "this peer cannot stay reachable in its rest, so it cannot pass on its votes or its last update: {error:#}"
                     );
                 }
                 if is_founding {
