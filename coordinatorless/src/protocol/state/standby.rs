@@ -11,19 +11,22 @@
 use crate::chain::ChainState;
 use crate::protocol::round::caretaker;
 use crate::protocol::{State, wal};
-use crate::types::PeerId;
+use crate::types::{Commit, PeerId, Round};
 
 /// Whether the entries of a write-ahead log have an update for the round that the validators of `chain` must still end.
 pub fn has_undecided_update(chain: &ChainState, entries: &[Vec<u8>]) -> bool {
-    let commits = wal::read(entries).commits;
-    chain.has_validators() && commits.iter().any(|commit| commit.slot.round > chain.agreed.round)
+    chain.has_validators() && newest_round(&wal::read(entries).commits) == Some(chain.agreed.round.next())
+}
+
+fn newest_round(commits: &[Commit]) -> Option<Round> {
+    commits.iter().map(|commit| commit.slot.round).max()
 }
 
 impl State {
     /// Lets this peer stand by, if it `rests`. Call it before [`Self::with_accumulators`], so that it sees the log as
     /// [`has_undecided_update`] did. The peer would otherwise stop at once, and stand by again and again.
     pub(crate) fn standing_by(mut self, rests: bool) -> Self {
-        let logged = self.logged_commits.iter().map(|commit| commit.slot.round).max();
+        let logged = newest_round(&self.logged_commits);
         self.ctx.offered_round = logged.filter(|_| rests && self.ctx.chain.has_validators());
         self.ctx.stands_by = rests;
         self.ctx.is_server |= rests;
