@@ -113,6 +113,7 @@ impl Transition<'_> {
         let points = self.next.ledger.slash(member);
         if !self.next.is_validator(&member) {
             self.next.members.ban(&member);
+            self.next.audits.settle_for_ban(member, round);
         }
         self.notices.push(Notice::Slashed {
             member,

@@ -123,6 +123,45 @@ fn a_proven_audit_earns_the_configured_share_of_the_works_pay() {
 }
 
 #[test]
+fn a_match_on_a_banned_member_pays_its_auditor_and_proves_nothing() {
+    let (mut run, round, by, member, selection) = after_deadline();
+    let auditor = run.keys[by].id();
+    run.chain.members.ban(&member);
+    let matching = run.matching_verdict(round, member, selection, by);
+    let accusation = Verdict {
+        finding: Finding::Mismatch,
+        ..matching.verdict.clone()
+    };
+    let accusation = run.sign_verdict(accusation, by);
+    let refused = run.chain.rules(&run.config, SCHEME).check_verdict(&accusation);
+    assert!(refused.unwrap_err().to_string().contains("already banned"));
+
+    let points = |run: &Run| run.chain.ledger.get(&auditor).unwrap().provisional_points();
+    let before = points(&run);
+    run.advance(&run.record_of(Vec::new(), Vec::new(), vec![matching]));
+    assert!(points(&run) > before);
+    assert_eq!(run.chain.ledger.get(&member).unwrap().proofs, 0);
+}
+
+#[test]
+fn a_match_on_the_convicted_round_or_a_later_one_earns_nothing() {
+    let mut run = Run::new();
+    let record = run.record();
+    run.advance(&record);
+    let open = run.open_dispute(Finding::Mismatch);
+    run.vote_in_dispute(&open, Finding::Mismatch);
+    assert!(run.chain.members.is_banned(&open.member));
+    let accomplice = (0..4).find(|at| ![open.member, open.accuser].contains(&run.keys[*at].id()));
+    let (_, _, selection) = run.selected_auditor();
+    for round in [open.round, open.round.next()] {
+        let verdict = run.matching_verdict(round, open.member, selection.clone(), accomplice.unwrap());
+        let mut audits = run.chain.audits.clone();
+        assert!(audits.auditable(round).unwrap().claim(&open.member).is_some());
+        assert!(audits.take_verdict(run.chain.view(&run.config), &verdict).is_empty());
+    }
+}
+
+#[test]
 fn a_member_answers_one_commitment_of_each_selected_auditor_until_the_deadline() {
     let mut run = Run::new();
     let record = run.record();

@@ -119,11 +119,12 @@ impl Audits {
     pub(in crate::chain) fn check_awaited(&self, run: RunView<'_>, signed: &SignedVerdict) -> Result<(), &'static str> {
         const UNEXPECTED: &str = "not expected: for another branch, of another auditor, too late, or repeated";
         let (verdict, auditor, round) = (&signed.verdict, signed.auditor, signed.verdict.slot.round);
-        if run.members.is_banned(&verdict.member) {
+        // A match waits for several rounds. Its proofs bind it to the round's seed and trace, so it outlasts a regroup (R20) and
+        // its member's ban.
+        let is_proven = verdict.draw == 0 && verdict.finding == Finding::Match;
+        if run.members.is_banned(&verdict.member) && !is_proven {
             return Err("about a member that is already banned");
         }
-        // The proofs of a match bind it to the round's seed and trace, so it outlasts a regroup (R20).
-        let is_proven = verdict.draw == 0 && verdict.finding == Finding::Match;
         if verdict.slot.run != run.agreed.run || (verdict.slot.branch != run.agreed.branch && !is_proven) {
             return Err(UNEXPECTED);
         }

@@ -69,6 +69,18 @@ impl Audits {
         }
     }
 
+    /// Settles the rounds of a member that is banned for `round`: that round, all later ones, and the disputed ones. Nobody can
+    /// convict it for them any more, so its accomplices would be paid for their matches.
+    pub(in crate::chain) fn settle_for_ban(&mut self, member: PeerId, round: Round) {
+        for auditable in &mut self.rounds {
+            let mut disputes = self.disputes.iter();
+            let is_disputed = disputes.any(|one| (one.round, one.member) == (auditable.round, member));
+            if (auditable.round >= round || is_disputed) && !auditable.settled.contains(&member) {
+                auditable.settled.push(member);
+            }
+        }
+    }
+
     /// Closes the rounds that can no longer be audited after the next record, and the disputes that have expired with too few votes.
     /// Disputes over banned members end too. Disputes over members that left go on.
     pub(in crate::chain) fn close_expired(&mut self, run: RunView<'_>) -> Vec<Outcome> {

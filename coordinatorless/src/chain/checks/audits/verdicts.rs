@@ -63,6 +63,10 @@ pub(super) fn bounty(auditor: PeerId, claim: Claim) -> Outcome {
 
 fn matched(run: RunView<'_>, auditable: &AuditableRound, auditor: PeerId, claim: Claim) -> Vec<Outcome> {
     let Claim { member, tokens, .. } = claim;
+    // An auditor that convicts a member must not lose the pay for its earlier audits. A match on a settled round may be a lie.
+    if run.members.is_banned(&member) {
+        return Vec::from_iter((!auditable.settled.contains(&member)).then(|| bounty(auditor, claim)));
+    }
     let is_reliable = is_reliable(run, auditable, &auditor);
     let mut outcomes = vec![bounty(auditor, claim), Outcome::Matched { member, is_reliable }];
     // Members on probation could otherwise confirm each other's invented work.
