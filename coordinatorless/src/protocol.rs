@@ -502,6 +502,12 @@ impl State {
         self
     }
 
+    /// Takes the [`Self::pooled_matches`] from before a restart.
+    pub(crate) fn recalling_pooled(mut self, matches: Vec<SignedVerdict>) -> Self {
+        self.pool.recall(&self.ctx, matches);
+        self
+    }
+
     /// Sends heartbeats, and repeats messages that may have been lost, once a second.
     fn tick(&mut self) {
         self.out.push(Effect::SetTimer(Timer::Tick, self.ctx.now + TICK));

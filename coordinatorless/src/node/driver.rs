@@ -386,6 +386,7 @@ impl Driver {
         .voting_without_log(builder.votes_without_log)
         .with_accumulators(&accumulators)
         .recalling(matches::read(&store)?)
+        .recalling_pooled(matches::read_pooled(&store)?)
         .waiting(builder.lobby.is_waiting());
         let has_ended = state.chain().has_ended(&config.run);
         builder.lobby.follow(state.is_waiting(), has_ended);
@@ -523,6 +524,7 @@ impl Driver {
             }
             self.storage.follow(self.state.chain());
             if self.is_over() || (!self.state.is_server() && self.is_past_the_end()?) {
+                matches::write_pooled(&self.context.store, &self.state.pooled_matches())?;
                 // The owner learns from the last status why this node has stopped.
                 self.publish_status();
                 return Ok(());

@@ -253,6 +253,21 @@ impl Pool {
         }
     }
 
+    /// The matches of other auditors that no record contains yet.
+    pub fn others_matches(&self, ctx: &Context) -> impl Iterator<Item = &SignedVerdict> {
+        let me = ctx.me();
+        let is_match = |verdict: &Verdict| verdict.draw == 0 && verdict.finding == Finding::Match;
+        let verdicts = self.verdicts.values();
+        verdicts.filter(move |one| one.auditor != me && is_match(&one.verdict))
+    }
+
+    /// Keeps those verdicts from before a restart that a record can still take.
+    pub fn recall(&mut self, ctx: &Context, mut verdicts: Vec<SignedVerdict>) {
+        verdicts.retain(|one| is_awaited(ctx, one) && ctx.rules().check_audit(one).is_ok());
+        self.verdicts
+            .extend(verdicts.into_iter().map(|one| (audits::key(&one), one)));
+    }
+
     /// This peer's own verdicts that no record contains yet.
     pub fn own_verdicts(&self, ctx: &Context) -> impl Iterator<Item = &SignedVerdict> {
         let me = ctx.me();

@@ -101,6 +101,11 @@ impl State {
         self.audits.matches()
     }
 
+    /// The matches of other auditors that wait for a record. An auditor that has signed off cannot send them again (R25).
+    pub(crate) fn pooled_matches(&self) -> Vec<SignedVerdict> {
+        self.pool.others_matches(&self.ctx).cloned().collect()
+    }
+
     /// Shards of all contributions that the round in progress may count.
     pub fn current_shards(&self) -> impl Iterator<Item = Hash> {
         let recovered = self.regrouping.recovered_update();

@@ -58,6 +58,32 @@ fn withheld_matches_are_paid_after_a_regroup() {
 }
 
 #[test]
+fn the_matches_of_a_leaver_are_paid_although_the_last_voter_restarts() {
+    let mut bench = audited(&[4, 1]);
+    play(&mut bench, 0, 6);
+    leave(&mut bench, &[1]);
+    let left = state(&bench, 0).pooled_matches();
+    assert!(!left.is_empty());
+    let recorded = verdicts(&bench, 0).find(|one| one.auditor == left[0].auditor).unwrap();
+    let stored = [left.clone(), vec![recorded.clone()]].concat();
+
+    bench.crash(0);
+    bench.start(0, true);
+    assert_eq!(state(&bench, 0).pooled_matches(), []);
+    let restarted = &mut bench.peers[0].state;
+    *restarted = restarted.take().map(|state| state.recalling_pooled(stored));
+    assert_eq!(state(&bench, 0).pooled_matches(), left, "an outdated match is dropped");
+    play(&mut bench, 0, 8);
+    for signed in left {
+        assert!(
+            verdicts(&bench, 0).any(|one| *one == signed),
+            "{:?}",
+            signed.verdict.slot
+        );
+    }
+}
+
+#[test]
 fn a_round_from_before_a_regroup_takes_no_dispute() {
     let mut bench = audited(&[1, 1]);
     let mut accusation = regroup(&mut bench).pop().unwrap();
