@@ -524,7 +524,7 @@ impl Driver {
             }
             self.storage.follow(self.state.chain());
             if self.is_over() || (!self.state.is_server() && self.is_past_the_end()?) {
-                matches::write_pooled(&self.context.store, &self.state.pooled_matches())?;
+                self.keep_pooled_matches();
                 // The owner learns from the last status why this node has stopped.
                 self.publish_status();
                 return Ok(());

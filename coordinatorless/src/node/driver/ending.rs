@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use super::{Command, Driver};
 use crate::chain::members::MemberStatus;
 use crate::node::context::NodeError;
+use crate::node::disk::matches;
 use crate::node::latecomers::entitled;
 use crate::node::linger::Demand;
 use crate::notice::Notice;
@@ -25,6 +26,15 @@ impl Driver {
             true if tokio::time::timeout(LAST_GOODBYE, net.shutdown()).await.is_err() => std::mem::forget(net),
             true => {}
             false => net.shutdown().await,
+        }
+    }
+
+    /// Stores the matches that other auditors have left with this peer. A full disk must not make its stop fail.
+    pub(super) fn keep_pooled_matches(&mut self) {
+        if let Err(error) = matches::write_pooled(&self.context.store, &self.state.pooled_matches()) {
+            self.notice(Notice::Warning(format!(
+                "this peer cannot store the other members' last audits, which may then earn no points: {error}"
+            )));
         }
     }
 
