@@ -186,6 +186,8 @@ impl Transition<'_> {
             .filter(|id| !list.contains(id) && next.ledger.is_convicted(id))
         {
             next.members.ban(&id);
+            // Its conviction may be older than every open round.
+            next.audits.settle_for_ban(id, Round(0));
         }
     }
 }

@@ -207,13 +207,14 @@ impl Audits {
             trace_root: one.commit.trace_root,
             tokens: one.commit.tokens,
         };
+        let authors = record.contributions.iter().map(|one| one.member);
         self.rounds.push(AuditableRound {
             round: record.slot.round,
             seed: run.agreed.seed,
             weights: run.votes.weights().to_vec(),
             audited_by: Vec::new(),
             work: record.contributions.iter().map(claim).collect(),
-            settled: Vec::new(),
+            settled: authors.filter(|id| run.members.is_banned(id)).collect(),
             trace_published: Vec::new(),
         });
     }

@@ -22,7 +22,7 @@ pub struct AuditableRound {
     pub audited_by: Vec<(PeerId, PeerId)>,
     /// The work that this round's record counts, sorted by member.
     pub work: Vec<Claim>,
-    /// Members whose dispute over this round is settled. It cannot be reopened.
+    /// Members whose work of this round can no longer be disputed, after a settled dispute, a ban or a regroup.
     pub settled: Vec<PeerId>,
     /// Members whose trace a mismatch verdict has published. Auditors could copy it, so later matching verdicts earn no
     /// bounty.

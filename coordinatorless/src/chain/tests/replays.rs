@@ -153,7 +153,7 @@ fn a_match_on_the_convicted_round_or_a_later_one_earns_nothing() {
     assert!(run.chain.members.is_banned(&open.member));
     let accomplice = (0..4).find(|at| ![open.member, open.accuser].contains(&run.keys[*at].id()));
     let (_, _, selection) = run.selected_auditor();
-    for round in [open.round, open.round.next()] {
+    for round in (open.round.0..=run.chain.agreed.round.0).map(Round) {
         let verdict = run.matching_verdict(round, open.member, selection.clone(), accomplice.unwrap());
         let mut audits = run.chain.audits.clone();
         assert!(audits.auditable(round).unwrap().claim(&open.member).is_some());
