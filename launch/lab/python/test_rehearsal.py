@@ -68,7 +68,9 @@ class Stories(unittest.TestCase):
 
     def test_a_run_goes_on_after_a_cheat_begins_even_if_all_members_train(self) -> None:
         stories = [draw(seed, NEW, JOIN) for seed in [498946041, *range(100)]]
-        for story, cheat in [(story, event) for story in stories for event in story.events if event.act == Act.CHEAT]:
+        cheats = [(story, event) for story in stories for event in story.events if event.act == Act.CHEAT]
+        self.assertGreater(len(cheats), 20)
+        for story, cheat in cheats:
             arrivals = {0: 0} | {event.member: event.beat for event in story.events if event.act == Act.JOIN}
             present = [(story.members[one], beat) for one, beat in arrivals.items() if beat <= cheat.beat]
             training = [(member.steps, beat) for member, beat in present if not member.is_server]
