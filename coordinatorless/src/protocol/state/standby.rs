@@ -87,7 +87,9 @@ impl State {
             !chain.members.is_on_probation(&id)
                 && chain.member(&id).is_some_and(|one| one.worked_in(chain.agreed.round))
         };
+        // A record can give returning members their votes before this peer hears them. It would then stop without a hand-over.
         ctx.stands_by
+            && self.peers.has_quorum(ctx)
             && !chain.is_trained(&ctx.config)
             && (!chain.deciders(&ctx.config).holds_last_votes(&ctx.me()) || self.workers().any(has_delivered))
     }

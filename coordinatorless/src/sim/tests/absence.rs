@@ -424,6 +424,22 @@ fn the_end_waits_for_a_voter_that_rests_but_not_for_one_that_has_crashed() {
 }
 
 #[test]
+fn a_peer_that_stands_by_stays_until_it_hears_the_members_with_the_votes() {
+    let (scenario, config) = weighted(0, &[1, 1]);
+    let mut bench = Bench::of(scenario, config, SECOND / 2);
+    train(&mut bench, 0, 2);
+    bench.crash(0);
+    bench.start(0, true);
+    change(&mut bench, 0, |state| state.standing_by(true));
+    assert!(!state(&bench, 0).is_relieved());
+    assert!(
+        bench.until(10, |bench| state(bench, 0).is_relieved()),
+        "{}",
+        bench.tell()
+    );
+}
+
+#[test]
 fn a_peer_that_stands_by_stays_for_the_end() {
     let mut bench = after_training();
     change(&mut bench, 0, |state| state.standing_by(true));
