@@ -367,6 +367,13 @@ pub struct Verdict {
     pub replay_proof: Option<ReplayProof>,
 }
 
+impl Verdict {
+    /// Whether a selected auditor reports a match. A vote in a dispute is no such match.
+    pub(crate) fn is_audit_match(&self) -> bool {
+        self.draw == 0 && self.finding == Finding::Match
+    }
+}
+
 /// A verdict with its auditor's signature, as records contain it.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SignedVerdict {

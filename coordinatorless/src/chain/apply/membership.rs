@@ -186,7 +186,7 @@ impl Transition<'_> {
             .filter(|id| !list.contains(id) && next.ledger.is_convicted(id))
         {
             next.members.ban(&id);
-            // Its conviction may be older than every open round.
+            // The round of its conviction is not known here, so all open rounds are settled.
             next.audits.settle_for_ban(id, Round(0));
         }
     }

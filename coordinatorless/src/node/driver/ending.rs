@@ -29,7 +29,7 @@ impl Driver {
         }
     }
 
-    /// Stores the matches that other auditors have left with this peer. A full disk must not make its stop fail.
+    /// Stores the matches that other auditors have left with this peer. A full disk must not make the stop fail.
     pub(super) fn keep_pooled_matches(&mut self) {
         if let Err(error) = matches::write_pooled(&self.context.store, &self.state.pooled_matches()) {
             self.notice(Notice::Warning(format!(
@@ -74,7 +74,7 @@ impl Driver {
             && !self.shutdown.awaits_model(wall, is_behind);
         if is_due && let Some(round) = self.state.withdrawn_round() {
             self.notice(Notice::Warning(format!(
-                "this peer signs off before round {round} has ended, so its update earns points only if it is back before the validators end that round; all earlier work counts"
+                "this peer signs off before round {round} has ended, so its update earns points only if this peer is back before the validators end that round; all earlier work counts"
             )));
         } else if is_due && let Some(round) = self.state.lost_update() {
             self.notice(Notice::Warning(format!(

@@ -63,7 +63,7 @@ impl Audits {
     /// Keeps the verdict of a finished audit until it may be sent.
     pub fn on_verdict(&mut self, verdict: Verdict) {
         self.mark_done((verdict.slot.round, verdict.member, verdict.draw));
-        if verdict.draw == 0 && verdict.finding == Finding::Match {
+        if verdict.is_audit_match() {
             self.matches.push(verdict.clone());
         }
         self.withheld.push(verdict);

@@ -256,9 +256,8 @@ impl Pool {
     /// The matches of other auditors that no record contains yet.
     pub fn others_matches(&self, ctx: &Context) -> impl Iterator<Item = &SignedVerdict> {
         let me = ctx.me();
-        let is_match = |verdict: &Verdict| verdict.draw == 0 && verdict.finding == Finding::Match;
         let verdicts = self.verdicts.values();
-        verdicts.filter(move |one| one.auditor != me && is_match(&one.verdict))
+        verdicts.filter(move |one| one.auditor != me && one.verdict.is_audit_match())
     }
 
     /// Keeps those verdicts from before a restart that a record can still take.

@@ -23,8 +23,8 @@ fn newest_round(commits: &[Commit]) -> Option<Round> {
 }
 
 impl State {
-    /// Lets this peer stand by, if it `rests`. Call it before [`Self::with_accumulators`], so that it sees the log as
-    /// [`has_undecided_update`] did. The peer would otherwise stop at once, and stand by again and again.
+    /// Lets this peer stand by, if it `rests`. Call this before [`Self::with_accumulators`], which may drop the commit that
+    /// [`has_undecided_update`] has found. The peer would otherwise stop at once, and stand by again and again.
     pub(crate) fn standing_by(mut self, rests: bool) -> Self {
         let logged = newest_round(&self.logged_commits);
         self.ctx.offered_round = logged.filter(|_| rests && self.ctx.chain.has_validators());
@@ -87,7 +87,7 @@ impl State {
             !chain.members.is_on_probation(&id)
                 && chain.member(&id).is_some_and(|one| one.worked_in(chain.agreed.round))
         };
-        // A record can give returning members their votes before this peer hears them. It would then stop without a hand-over.
+        // A record can give returning members their votes before this peer hears them. A stop at that moment would skip the hand-over.
         ctx.stands_by
             && self.peers.has_quorum(ctx)
             && !chain.is_trained(&ctx.config)

@@ -121,7 +121,7 @@ impl Audits {
         let (verdict, auditor, round) = (&signed.verdict, signed.auditor, signed.verdict.slot.round);
         // A match waits for several rounds. Its proofs bind it to the round's seed and trace, so it outlasts a regroup (R20) and
         // its member's ban.
-        let is_proven = verdict.draw == 0 && verdict.finding == Finding::Match;
+        let is_proven = verdict.is_audit_match();
         if run.members.is_banned(&verdict.member) && !is_proven {
             return Err("about a member that is already banned");
         }

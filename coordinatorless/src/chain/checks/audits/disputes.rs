@@ -69,8 +69,8 @@ impl Audits {
         }
     }
 
-    /// Settles the rounds of a member that is banned for `round`: that round, all later ones, and the disputed ones. Nobody can
-    /// convict it for them any more, so its accomplices would be paid for their matches.
+    /// Settles the rounds of a member that is banned for `round`: that round, all later ones, and the disputed ones. Matches on
+    /// these rounds then earn nothing. No auditor can accuse a banned member, so an accomplice could otherwise report false ones.
     pub(in crate::chain) fn settle_for_ban(&mut self, member: PeerId, round: Round) {
         for auditable in &mut self.rounds {
             let mut disputes = self.disputes.iter();
