@@ -88,8 +88,7 @@ impl State {
             }
             Body::Roster(one) if from == signer => self.on_roster(signer, one.roster.clone()),
             Body::Request(_) | Body::Sum(_) | Body::Roster(_) => {}
-            // An audit may end after the record that has removed its auditor.
-            Body::Verdict(_) if self.ctx.chain.members.has_left(&signer) => {
+            Body::Verdict(verdict) if self.is_late_verdict(&signer, verdict) => {
                 self.pool.on_verdict(&self.ctx, Signed::clone(signed), &mut self.out);
             }
             body if !self.hear_signer(from, signed, matches!(body, Body::Join(_))) => {}
@@ -106,6 +105,13 @@ impl State {
             Body::Speed(_) => self.on_speed_claim(Signed::clone(signed)),
             Body::Regroup(statement) => self.on_regroup_statement(signed, statement),
         }
+    }
+
+    /// Whether a verdict counts although a record has removed its auditor. Of an auditor that did not sign off, only
+    /// matches count: it may accuse a member because its own line was down.
+    fn is_late_verdict(&self, auditor: &PeerId, verdict: &Verdict) -> bool {
+        let members = &self.ctx.chain.members;
+        members.has_left(auditor) || (members.is_former(auditor) && verdict.is_audit_match())
     }
 
     /// Takes an amendment or a ballot, which `is_submitted` by this peer's user or comes from another peer.

@@ -57,6 +57,30 @@ fn withheld_matches_are_paid_after_a_regroup() {
     }
 }
 
+/// A laptop is closed, and its owner stops the peer right after opening it.
+#[test]
+fn a_removed_member_that_signs_off_before_it_has_joined_again_is_paid_for_its_matches() {
+    // The others regroup in the first run, and evict the member in the second.
+    for weights in [[1, 1], [4, 1]] {
+        let mut bench = audited(&weights);
+        play(&mut bench, 0, 6);
+        let me = bench.peers[1].keys.id();
+        bench.groups = vec![[0].into(), [1].into()];
+        let found = state(&bench, 1).own_matches().clone();
+        assert!(bench.until(300, |bench| chain(bench, 0).members.is_former(&me)));
+        let is_recorded = |bench: &Bench, own: &Verdict| verdicts(bench, 0).any(|one| one.verdict == *own);
+        let newest = found.last().unwrap();
+        assert!(!is_recorded(&bench, newest));
+
+        bench.groups = vec![[0, 1].into()];
+        bench.event(1, Event::Leave);
+        bench.until(1, |_| false);
+        bench.crash(1);
+        play(&mut bench, 0, 8);
+        assert!(is_recorded(&bench, newest), "{weights:?}: {}", bench.tell());
+    }
+}
+
 #[test]
 fn the_matches_of_a_leaver_are_paid_although_the_last_voter_restarts() {
     let mut bench = audited(&[4, 1]);
