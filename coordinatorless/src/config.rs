@@ -194,7 +194,7 @@ settings! {
         pub max_distance: f64 = 0.01, within 1e-9..=10.0,
             chosen "0.01 in `fp32`; usually 0.04 in `tf32` and 0.24 in `bf16`", amended ByHand;
         /// An auditor is paid only if its gradient norms differ from the member's by at most this share, and its losses
-        /// by a hundredth of it. A quarter of the steps may differ by more.
+        /// by a hundredth of it, where a loss below 3 counts as 3. A quarter of the steps may differ by more.
         // The loss and the gradient norm of each step form a round's trace.
         pub trace_bound: f64 = 1e-3, within 1e-9..=1.0,
             chosen "0.001 to 0.8; it grows with rounding, steps and the model's size", amended ByHand;

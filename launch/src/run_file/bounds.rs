@@ -76,6 +76,24 @@ mod tests {
     }
 
     #[test]
+    fn a_low_loss_has_as_much_room_for_rounding_as_that_of_a_pretraining_run() {
+        let training = TrainingConfig {
+            precision: Precision::Bf16,
+            ..TrainingConfig::default()
+        };
+        let (_, trace_bound) = audit_bounds(&training, 900_000, 4.0);
+        let agree = |replayed: f32, claimed: f32| {
+            let [replayed, claimed] = [replayed, claimed].map(|loss| Trace::of([(loss, 1.0); 4]));
+            replayed.first_difference_by(&claimed, |_| trace_bound).is_none()
+        };
+        for loss in [0.0, 0.01, 0.3, 2.9] {
+            assert!(agree(loss, loss + 0.004), "{loss}");
+            assert!(!agree(loss, loss + 0.02), "{loss}");
+        }
+        assert!(agree(10.0, 10.02) && !agree(10.0, 10.04));
+    }
+
+    #[test]
     fn the_bound_of_long_rounds_does_not_hide_an_early_difference() {
         let training = TrainingConfig::default();
         let bounds = StepBounds {

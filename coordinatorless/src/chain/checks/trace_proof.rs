@@ -13,7 +13,7 @@
 //! 3. The verdict shows what `C` was computed from, and carries both traces and the signature. Every voter checks that
 //!    `C` is correct, that the member signed it, that the member's trace has the committed root, and that both traces
 //!    agree in at least three quarters of the steps. Gradient norms may differ by `verification.trace_bound`, losses by
-//!    a hundredth of it, because losses differ much less between honest machines.
+//!    a hundredth of it, because losses differ much less between honest machines. A loss below 3 counts as 3 in that share.
 //!
 //! ```text
 //! record    r        ..        deadline | deadline+1     ..      r + verdict_rounds
@@ -45,9 +45,10 @@
 //! the same work, of which only one replays. Therefore one match clears nobody, and more than a third of the voting
 //! weight decides a dispute.
 //!
-//! The proof is weak in long rounds of bf16 and TF32, where the auditor must hit the loss of most steps within 0.8%.
-//! With large batches, whose losses vary little, a guess may be that near. A member can also spoil its auditor's proof
-//! by committing to losses that are a little off; it then gets no confirmation.
+//! The proof is weak in long rounds of bf16 and TF32, where the auditor must hit the loss of most steps within 0.8%,
+//! or within 0.024 nats if the loss is below 3. With large batches, whose losses vary little, a guess may be that near. A member
+//! can also spoil its auditor's proof by committing to losses that are off by less than [`TraceLimits::accuse`], which is about
+//! 0.3 nats in bf16; it then gets no confirmation.
 
 use std::time::Duration;
 
@@ -78,6 +79,10 @@ pub const TRACE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The largest allowed difference between two losses is this many times smaller than that between two gradient norms.
 const LOSS_SCALE: f64 = 100.0;
+
+/// Two losses are compared as a share of at least this loss, in nats. As a loss falls, neither its rounding error nor its
+/// difference from another batch's loss shrinks in proportion (`launch/lab/results/audits.md`).
+const LEAST_LOSS: f64 = 3.0;
 
 /// Honest traces are up to about this many times as far apart as the pseudo-gradients of their rounds
 /// (`launch/lab/results/audits.md`).
@@ -131,17 +136,17 @@ impl Trace {
     }
 
     /// For each step that both traces have, returns their distance: the relative difference of the gradient norms, or a
-    /// hundred times the relative difference of the losses if that is more.
+    /// hundred times the relative difference of the losses if that is more. The difference of losses below 3 is relative to 3.
     pub fn distances(&self, other: &Self) -> impl Iterator<Item = f64> {
-        let relative = |a: f64, b: f64| match a == b {
+        let relative = |[a, b]: [f64; 2], least: f64| match a == b {
             true => 0.0,
-            false => (a - b).abs() / a.abs().max(b.abs()),
+            false => (a - b).abs() / a.abs().max(b.abs()).max(least),
         };
         self.steps().zip(other.steps()).map(move |(a, b)| {
             let (losses, norms) = ([f64::from(a.0), f64::from(b.0)], [a.1, b.1]);
             // A value that is not finite is infinitely far from every other.
             match [losses, norms].as_flattened().iter().all(|value| value.is_finite()) {
-                true => relative(norms[0], norms[1]).max(LOSS_SCALE * relative(losses[0], losses[1])),
+                true => relative(norms, 0.0).max(LOSS_SCALE * relative(losses, LEAST_LOSS)),
                 false => f64::INFINITY,
             }
         })
