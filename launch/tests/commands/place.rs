@@ -169,13 +169,15 @@ fn a_run_is_created_in_a_volume_after_a_kill_and_outlives_its_reader_and_its_set
     };
     let peer = start(&["new", "run.toml"]);
     assert_eq!(ends_within(&mut first_round.0, 90), Some(0), "{:?}", names(&path));
-    // A write in progress has a hidden file with a random name. A leftover is still there when the peer has ended.
-    let mut leftovers = names(&path);
-    leftovers.retain(|name| name.starts_with('.'));
-    assert!(!path.join("murmur-new-unfinished").exists());
+    let (mut temporary, others): (Vec<_>, Vec<_>) = names(&path)
+        .into_iter()
+        .partition(|name| murmur_files::is_unfinished(Path::new(name)));
+    let visible = |name: &String| !name.starts_with('.') && name != "murmur-new-unfinished";
+    assert!(others.iter().all(visible), "{others:?}");
     leave(peer);
-    leftovers.retain(|name| path.join(name).exists());
-    assert!(leftovers.is_empty(), "{leftovers:?}");
+    // A temporary file must have belonged to a write in progress, so it is gone now.
+    temporary.retain(|name| path.join(name).exists());
+    assert!(temporary.is_empty(), "{temporary:?}");
     let round = decided(home, dir).len();
 
     fs::remove_file(path.join("run.toml")).unwrap();
