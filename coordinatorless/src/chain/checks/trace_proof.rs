@@ -13,7 +13,8 @@
 //! 3. The verdict shows what `C` was computed from, and carries both traces and the signature. Every voter checks that
 //!    `C` is correct, that the member signed it, that the member's trace has the committed root, and that both traces
 //!    agree in at least three quarters of the steps. Gradient norms may differ by `verification.trace_bound`, losses by
-//!    a hundredth of it, because losses differ much less between honest machines. A loss below 3 counts as 3 in that share.
+//!    a hundredth of it, because losses differ much less between honest machines. The difference of two losses
+//!    below 3 is relative to 3.
 //!
 //! ```text
 //! record    r        ..        deadline | deadline+1     ..      r + verdict_rounds
@@ -47,8 +48,8 @@
 //!
 //! The proof is weak in long rounds of bf16 and TF32, where the auditor must hit the loss of most steps within 0.8%,
 //! or within 0.024 nats if the loss is below 3. With large batches, whose losses vary little, a guess may be that near. A member
-//! can also spoil its auditor's proof by committing to losses that are off by less than [`TraceLimits::accuse`], which is about
-//! 0.3 nats in bf16; it then gets no confirmation.
+//! can also spoil its auditor's proof by committing to losses that are off by less than [`TraceLimits::accuse`], which allows
+//! 0.3 nats or more in bf16. The member then gets no confirmation.
 
 use std::time::Duration;
 
@@ -80,7 +81,7 @@ pub const TRACE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The largest allowed difference between two losses is this many times smaller than that between two gradient norms.
 const LOSS_SCALE: f64 = 100.0;
 
-/// Two losses are compared as a share of at least this loss, in nats. As a loss falls, neither its rounding error nor its
+/// The least divisor of the relative difference of two losses, in nats. As a loss falls, neither its rounding error nor its
 /// difference from another batch's loss shrinks in proportion (`launch/lab/results/audits.md`).
 const LEAST_LOSS: f64 = 3.0;
 

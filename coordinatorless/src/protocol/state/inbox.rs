@@ -107,8 +107,8 @@ impl State {
         }
     }
 
-    /// Whether a verdict counts although a record has removed its auditor. Of an auditor that did not sign off, only
-    /// matches count: it may accuse a member because its own line was down.
+    /// Whether a verdict counts although a record has removed its auditor. An auditor that did not sign off may
+    /// report only matches, because its own lost connection may be the cause of an accusation.
     fn is_late_verdict(&self, auditor: &PeerId, verdict: &Verdict) -> bool {
         let members = &self.ctx.chain.members;
         members.has_left(auditor) || (members.is_former(auditor) && verdict.is_audit_match())
