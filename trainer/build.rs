@@ -5,7 +5,12 @@ use std::path::PathBuf;
 fn main() {
     println!("cargo:rerun-if-env-changed=LIBTORCH");
     println!("cargo:rerun-if-changed=build.rs");
-    let sources = ["src/cpu/libtorch.cpp", "src/graph/call.cpp", "src/graph/linear.cpp"];
+    let sources = [
+        "src/cpu/libtorch.cpp",
+        "src/kernels/libtorch.cpp",
+        "src/graph/call.cpp",
+        "src/graph/linear.cpp",
+    ];
     for source in sources {
         println!("cargo:rerun-if-changed={source}");
     }

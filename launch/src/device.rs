@@ -1,4 +1,4 @@
-//! The options `--device` and `--threads`.
+//! The options `--device`, `--plain-kernels` and `--threads`.
 
 use std::io::Write;
 use std::path::Path;
@@ -8,6 +8,7 @@ use anyhow::Result;
 use clap::Args;
 use observer::output::usage;
 use tch::{Device, Kind, Tensor};
+use trainer::backend::use_plain_on_gpus;
 use trainer::config::ModelConfig;
 use trainer::device::{gpu_info, release_gpu_cache, unused_gpu};
 use trainer::local_round::set_threads;
@@ -34,8 +35,20 @@ pub fn model_for_inference(config: &ModelConfig, device: Device) -> Result<Model
 }
 
 fn holds_for_inference(params: usize, device: Device) -> bool {
+    has_room(5 * params, device)
+}
+
+/// Returns whether a GPU has room for generating in bf16. The embeddings stay in fp32, and the head has a copy in bf16.
+pub(crate) fn holds_in_bf16(config: &ModelConfig, device: Device) -> bool {
+    has_room(
+        5 * config.param_count() / 2 + 6 * config.vocab_size * config.dim,
+        device,
+    )
+}
+
+fn has_room(bytes: usize, device: Device) -> bool {
     release_gpu_cache();
-    gpu_info(device).is_none_or(|gpu| gpu.free >= 5 * params as u64 + GPU_RESERVE)
+    gpu_info(device).is_none_or(|gpu| gpu.free >= bytes as u64 + GPU_RESERVE)
 }
 
 /// Returns the device for generating text. A streamed model crosses the bus once for every token, which is slower than
@@ -63,19 +76,23 @@ pub struct ComputeArgs {
     /// Compute on cpu, cuda, cuda:N, or auto: a GPU if there is one.
     #[arg(long, env = "MURMUR_DEVICE", default_value = "auto", value_name = "DEVICE")]
     pub device: String,
+    /// On a GPU, compute with libtorch's operators in place of Murmur's own kernels, which is slower.
+    #[arg(long, env = "MURMUR_PLAIN_KERNELS", value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub plain_kernels: Option<bool>,
     /// Number of CPU threads [default: all cores].
     #[arg(long, env = "MURMUR_THREADS", value_name = "N")]
     pub threads: Option<usize>,
 }
 
 impl ComputeArgs {
-    /// Sets the number of threads and returns the device. Call it before this thread computes anything.
+    /// Sets the number of threads and the kernels, and returns the device. Call it before this thread computes anything.
     ///
     /// # Errors
     /// No such device, or a number of threads out of bounds (exit code 2).
     pub fn prepare(&self) -> Result<Device> {
         let device = device(Some(&self.device))?;
         set_threads(threads(self.threads)?);
+        use_plain_on_gpus(self.plain_kernels == Some(true));
         Ok(device)
     }
 

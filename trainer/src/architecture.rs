@@ -5,7 +5,7 @@ use crate::config::{ConfigError, InnerState, ModelConfig, OptimizerKind, Precisi
 use crate::graph::{Graph, Outline};
 use crate::memory::{MemoryEstimate, on_gpu};
 use crate::model::Layout;
-use crate::optimizer::{Optimizer, SGD_PIECE, muon_bytes_of_graph};
+use crate::optimizer::{Optimizer, PIECE, muon_bytes_of_graph};
 use crate::outer_step::with_momentum;
 use crate::placement::Placement;
 
@@ -158,7 +158,7 @@ impl Graph {
         let layout = Layout::of_graph(self);
         let optimizer = match training.optimizer.kind {
             OptimizerKind::Muon => muon_bytes_of_graph(&layout, training.precision, placement),
-            OptimizerKind::Sgd if !placement.is_streamed() => 3 * 4 * layout.total.min(SGD_PIECE) as u64,
+            OptimizerKind::Sgd if !placement.is_streamed() => 3 * 4 * layout.total.min(PIECE) as u64,
             _ => 0,
         };
         let pass = self.segments(training.precision, placement).peak as u64;

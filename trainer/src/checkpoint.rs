@@ -22,9 +22,9 @@ use std::path::{Path, PathBuf};
 
 use tch::{Kind, Tensor};
 
-use crate::cpu::host_vec;
 use crate::hashing::hash_parts;
 use crate::model::{Entry, Layout};
+use crate::transfer::host_vec;
 
 pub mod adapters;
 pub mod gguf;

@@ -141,7 +141,7 @@ impl Collective for Threads {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::cpu::host_vec;
+    use crate::transfer::host_vec;
 
     fn each<R: Send>(size: usize, act: impl Fn(&Threads) -> R + Sync) -> Vec<R> {
         let act = &act;

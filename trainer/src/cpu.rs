@@ -23,8 +23,8 @@ pub(crate) mod qk_norm;
 pub(crate) mod tiles;
 
 pub(crate) use buffer::{
-    Bf16, Buffer, Number, WIDENED_AT_ONCE, download, has_fast_bf16, has_onednn, host_slice, host_slice_mut, host_vec,
-    product, takes_onednn, upload, widened,
+    Bf16, Buffer, Number, WIDENED_AT_ONCE, elements, elements_mut, has_fast_bf16, has_onednn, host_slice,
+    host_slice_mut, product, takes_onednn, widened,
 };
 
 /// Defines a function and compiles its body three times: for AVX-512, for AVX2, and for the minimal target. The widest

@@ -5,9 +5,9 @@
 //! ```text
 //! local_round        rank 0                rank 1 ...
 //!   batch  -------->  its part              its part
-//!   <--- loss ------  gradient              gradient         all report before any of them sums,
+//!   <--- done ------  gradient              gradient         all report before any of them sums,
 //!   go  ----------->  sum over all ranks    sum              so that no rank waits for one that failed
-//!   <--- norm ------  clip, update          clip, update     same numbers, same parameters
+//!   <--- figures ---  clip, update          clip, update     same numbers, same parameters
 //! ```
 //!
 //! Each rank has its own thread during a round. Gradients are summed in one piece after the backward pass, because the
@@ -21,12 +21,12 @@ use tch::{Device, TchError, Tensor};
 use crate::collective::nccl::Nccl;
 use crate::collective::{Collective, CollectiveError, Threads};
 use crate::config::TrainingConfig;
-use crate::gradient::{Gradients, targets_of};
+use crate::gradient::{Figures, Gradients, targets_of};
 use crate::local_round::{
     LocalError, LocalRound, RoundInputs, SketchedStep, Stepper, must_suit, reusing_round, set_threads, take_steps,
 };
 use crate::model::{Model, ModelError};
-use crate::sketch::{Sketch, StepSums};
+use crate::sketch::Sketch;
 
 /// A model on each device of a peer.
 pub struct Replicas {
@@ -111,18 +111,18 @@ impl Replicas {
                 workers.push(scope.spawn(move || -> Result<Vec<f32>, LocalError> {
                     set_threads(threads);
                     let begun = Stepper::begin(model, share, state, params, tokens_seen, None);
-                    let ready = begun.as_ref().map(|_| 0.0).map_err(|_| ());
+                    let ready = begun.is_ok();
                     let mut rank = Rank {
                         model,
                         group: group.as_ref(),
                         channels,
                     };
                     // If this message is lost, the thread's result still reports the failure.
-                    let _ = rank.channels.losses.send(ready);
+                    let _ = rank.channels.ready.send(ready);
                     rank.serve(begun?)
                 }));
             }
-            let log = ask_all(&handles, |handle| handle.losses.recv().ok()?.ok()).and_then(|_| {
+            let log = ask_all(&handles, RankHandle::is_ready).and_then(|_| {
                 let mut step = 0;
                 let mut take = |batch: &[Vec<u32>]| {
                     let taken = one_step(&handles, step, batch, share.batch_sequences, training);
@@ -197,35 +197,42 @@ fn rank_share(training: &TrainingConfig, ranks: usize) -> Result<TrainingConfig,
 struct RankHandle {
     /// Sends the rank's share of each batch, and the mean number of predicted tokens in a share.
     batches: SyncSender<(Vec<Vec<u32>>, f64)>,
-    losses: Receiver<Result<f64, ()>>,
-    mean_loss: SyncSender<f64>,
-    norms: Receiver<(f64, StepSums)>,
+    /// Tells whether the rank has begun its round, and then whether it has each step's gradient.
+    ready: Receiver<bool>,
+    go: SyncSender<()>,
+    figures: Receiver<Figures>,
+}
+
+impl RankHandle {
+    fn is_ready(&self) -> Option<()> {
+        self.ready.recv().ok()?.then_some(())
+    }
 }
 
 /// The other ends of the channels in [`RankHandle`], as the rank's own thread uses them.
 struct RankChannels {
     batches: Receiver<(Vec<Vec<u32>>, f64)>,
-    losses: SyncSender<Result<f64, ()>>,
-    mean_loss: Receiver<f64>,
-    norms: SyncSender<(f64, StepSums)>,
+    ready: SyncSender<bool>,
+    go: Receiver<()>,
+    figures: SyncSender<Figures>,
 }
 
 fn rank_channels() -> (RankHandle, RankChannels) {
     let (batches, batches_in) = sync_channel(1);
-    let (losses_out, losses) = sync_channel(1);
-    let (mean_loss, mean_loss_in) = sync_channel(1);
-    let (norms_out, norms) = sync_channel(1);
+    let (ready_out, ready) = sync_channel(1);
+    let (go, go_in) = sync_channel(1);
+    let (figures_out, figures) = sync_channel(1);
     let handle = RankHandle {
         batches,
-        losses,
-        mean_loss,
-        norms,
+        ready,
+        go,
+        figures,
     };
     let channels = RankChannels {
         batches: batches_in,
-        losses: losses_out,
-        mean_loss: mean_loss_in,
-        norms: norms_out,
+        ready: ready_out,
+        go: go_in,
+        figures: figures_out,
     };
     (handle, channels)
 }
@@ -259,13 +266,14 @@ fn one_step(
             .send((share.to_vec(), targets))
             .map_err(|_| LocalError::Rank { rank })?;
     }
-    let losses = ask_all(handles, |handle| handle.losses.recv().ok()?.ok())?;
-    let loss = losses.iter().sum::<f64>() / losses.len() as f64;
-    ask_all(handles, |handle| handle.mean_loss.send(loss).ok())?;
-    let mut ranks = ask_all(handles, |handle| handle.norms.recv().ok())?;
+    ask_all(handles, RankHandle::is_ready)?;
+    ask_all(handles, |handle| handle.go.send(()).ok())?;
+    let mut ranks = ask_all(handles, |handle| handle.figures.recv().ok())?;
+    let loss = ranks.iter().map(|figures| figures.loss).sum::<f64>() / ranks.len() as f64;
     // All ranks have the mean gradient of the weights, and each has its own tokens.
-    let (norm, mut sums) = ranks.remove(0);
-    sums.inputs.extend(ranks.into_iter().flat_map(|(_, sums)| sums.inputs));
+    let Figures { norm, mut sums, .. } = ranks.remove(0);
+    sums.inputs
+        .extend(ranks.into_iter().flat_map(|figures| figures.sums.inputs));
     Ok(((loss as f32, norm), sums.sketch()))
 }
 
@@ -283,18 +291,16 @@ impl Rank<'_> {
         let Self { model, group, channels } = self;
         let mut gone = false;
         while let Ok((share, targets)) = channels.batches.recv() {
-            let mut between = |loss: f64, gradient: &Tensor| {
-                let told = channels.losses.send(Ok(loss));
+            let mut between = |gradient: &Tensor| {
                 // A closed channel means that another rank failed. Then no rank sums.
-                let Some(mean) = told.ok().and_then(|()| channels.mean_loss.recv().ok()) else {
-                    gone = true;
-                    return Err(LocalError::Rank { rank: group.rank() });
-                };
-                average(*group, gradient)?;
-                Ok(mean)
+                gone = channels.ready.send(true).is_err() || channels.go.recv().is_err();
+                match gone {
+                    true => Err(LocalError::Rank { rank: group.rank() }),
+                    false => average(*group, gradient),
+                }
             };
             match stepper.start_step(model, &share, targets, &mut between) {
-                Ok((_, norm)) => drop(channels.norms.send((norm, stepper.sums(model)?))),
+                Ok(figures) => drop(channels.figures.send(figures)),
                 // Another rank failed and reports the reason.
                 Err(_) if gone => break,
                 Err(error) => return Err(error),

@@ -17,6 +17,7 @@ mod driver;
 
 use driver::Gpu;
 pub use driver::driver_version;
+pub(crate) use driver::{Loaded, capability};
 
 /// PyTorch's build for older drivers and cards, the major version of its CUDA, and the first compute capability for
 /// which it has no kernels.

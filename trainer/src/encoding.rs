@@ -310,7 +310,7 @@ mod tests {
         let bytes: Vec<u8> = finite.flat_map(u16::to_le_bytes).collect();
         let theirs = tch::Tensor::from_data_size(&bytes, &[bytes.len() as i64 / 2], tch::Kind::Half);
         let bits = |values: Vec<f32>| Vec::from_iter(values.into_iter().map(f32::to_bits));
-        assert!(bits(decoded(Encoding::F16, &bytes)) == bits(crate::cpu::host_vec(&theirs)));
+        assert!(bits(decoded(Encoding::F16, &bytes)) == bits(crate::transfer::host_vec(&theirs)));
     }
 
     #[test]

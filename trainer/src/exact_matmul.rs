@@ -5,8 +5,9 @@
 
 use tch::{Device, Kind, TchError, Tensor};
 
-use crate::cpu::{download, has_fast_bf16, product};
+use crate::cpu::{has_fast_bf16, product};
 use crate::device::is_before_ampere;
+use crate::transfer::download;
 
 /// A square matrix on a device. Each product with it is rounded to bf16, and then taken modulo a prime.
 pub struct RoundedProducts {
@@ -72,7 +73,11 @@ mod tests {
             let remainder = |value: &i64| ((value + half).rem_euclid(modulus) - half) as f32;
             let mut sums = Tensor::from_slice(&values).to_kind(Kind::Float);
             reduce(&mut sums, modulus as f32).unwrap();
-            assert!(crate::cpu::host_vec(&sums).into_iter().eq(values.iter().map(remainder)));
+            assert!(
+                crate::transfer::host_vec(&sums)
+                    .into_iter()
+                    .eq(values.iter().map(remainder))
+            );
         }
     }
 }

@@ -8,6 +8,8 @@
 //! tokens stay, because models put their spare attention there (attention sinks, arXiv 2309.17453). Learned positions
 //! and a graph's keys cannot be rotated, so such a model reads the newer half again.
 //!
+//! **On a GPU**, tokens are drawn on the device. A model from [`Model::in_bf16`] computes in bf16, and any other in fp32.
+//!
 //! The random numbers for the draws come from BLAKE3 over the seed. The same seed gives the same text on one machine
 //! with the same number of threads, and anyone can repeat the draws: [`SamplingCheck`] tells whether a text can come
 //! from given logits and a given seed.
@@ -17,13 +19,16 @@
 
 use std::ops::Range;
 
-use tch::Tensor;
+use tch::{Kind, Tensor};
 
+use crate::backend;
 use crate::config::Precision;
-use crate::cpu::host_vec;
+use crate::decoder::Generation;
 use crate::eval::{EvalError, check_text};
 use crate::model::{Batch, Model, ModelError, Pass, or_panic};
+use crate::transfer::host_vec;
 
+mod on_gpu;
 mod options;
 mod sampling;
 mod verify;
@@ -143,17 +148,20 @@ fn generate_together(
     on_token: &mut dyn FnMut(usize, u32) -> bool,
     mut watcher: Option<Watcher<'_, '_>>,
 ) -> Result<Vec<Vec<u32>>, GenerateError> {
-    let mut pass = model.inference(precision).map_err(ModelError::from)?;
+    let mut pass = pass_for(model, precision, watcher.is_some())?;
     pass.allocate_cache(prompts.len(), slots(model, prompts, options));
     let mut texts = Vec::from_iter(prompts.iter().map(|prompt| Text::new(model, prompt)));
     read_shared_start(&mut *pass, &mut texts)?;
     let mut going_on = Vec::from_iter(0..texts.len());
     for _ in 0..options.max_tokens {
-        let mut logits = next_logits(model, &mut *pass, &mut texts, &going_on, watcher.as_deref_mut())?;
-        let rows = logits.chunks_mut(model.config().vocab_size);
-        for (index, scores) in std::mem::take(&mut going_on).into_iter().zip(rows) {
-            exclude(scores, model.excluded());
-            if on_token(index, texts[index].add_token(scores, options)?) {
+        let hidden = read_unread(model, &mut *pass, &mut texts, &going_on, watcher.as_deref_mut())?;
+        let uniforms = Vec::from_iter(going_on.iter().map(|index| texts[*index].draws.next_uniform()));
+        let so_far = Vec::from_iter(going_on.iter().map(|index| &texts[*index].tokens[..]));
+        let tokens = next_tokens(model, &*pass, &hidden, &so_far, options, &uniforms)?;
+        for (index, token) in std::mem::take(&mut going_on).into_iter().zip(tokens) {
+            let token = token.ok_or(GenerateError::NonFinite)?;
+            texts[index].add_token(token);
+            if on_token(index, token) {
                 going_on.push(index);
             }
         }
@@ -165,6 +173,38 @@ fn generate_together(
     Ok(Vec::from_iter(
         answers.map(|(text, prompt)| text.tokens.split_off(prompt.tokens.len())),
     ))
+}
+
+/// Returns the pass that generates. A watcher gets the states of the pass that checks them later.
+fn pass_for(model: &Model, precision: Precision, is_watched: bool) -> Result<Box<dyn Pass + '_>, ModelError> {
+    if is_watched || !model.is_in_bf16() {
+        return Ok(model.inference(precision)?);
+    }
+    Ok(Box::new(Generation::new(
+        model,
+        backend::for_decoder(model, Kind::BFloat16)?,
+    )?))
+}
+
+/// Draws the token after each row of `hidden`, with that row's text and random number. Logits that are not finite give `None`.
+fn next_tokens(
+    model: &Model,
+    pass: &dyn Pass,
+    hidden: &Tensor,
+    texts: &[&[u32]],
+    options: &GenerateOptions,
+    uniforms: &[f64],
+) -> Result<Vec<Option<u32>>, ModelError> {
+    if let Some(logits) = pass.logits_on_gpu(hidden)? {
+        return Ok(on_gpu::draw_all(&logits, texts, model.excluded(), options, uniforms)?);
+    }
+    let mut logits = pass.logits(hidden)?;
+    let rows = logits.chunks_mut(model.config().vocab_size).zip(texts).zip(uniforms);
+    Ok(Vec::from_iter(rows.map(|((scores, text), uniform)| {
+        exclude(scores, model.excluded());
+        apply_repetition_penalty(scores, text, options.repetition_penalty);
+        draw(scores, options, *uniform).ok()
+    })))
 }
 
 /// Reads the tokens with which several texts all begin, and gives each text their keys and values.
@@ -189,14 +229,14 @@ fn read_shared_start(pass: &mut dyn Pass, texts: &mut [Text]) -> Result<(), Mode
     Ok(())
 }
 
-/// Reads the unread tokens of the texts that are `going_on`. Returns the logits of their next tokens, `[going_on, vocab]`.
-fn next_logits(
+/// Reads the unread tokens of the texts that are `going_on`. Returns the last hidden state of each, `[going_on, dim]`.
+fn read_unread(
     model: &Model,
     pass: &mut dyn Pass,
     texts: &mut [Text],
     going_on: &[usize],
     watcher: Option<Watcher<'_, '_>>,
-) -> Result<Vec<f32>, ModelError> {
+) -> Result<Tensor, ModelError> {
     let mut batch = Batch::default();
     for &index in going_on {
         let text = &mut texts[index];
@@ -206,14 +246,13 @@ fn next_logits(
         (text.cached, text.unread) = (text.cached + text.unread, 0);
     }
     let Some(watcher) = watcher else {
-        let hidden = pass.read(&batch)?;
-        return Ok(pass.logits(&hidden)?);
+        return Ok(pass.read(&batch)?);
     };
     let last_rows = going_on.len() as i64;
     batch.wanted.extend(0..batch.len());
     let hidden = pass.read(&batch)?;
     watcher(&host_vec(&hidden.narrow(0, last_rows, batch.len() as i64)));
-    Ok(pass.logits(&hidden.narrow(0, 0, last_rows))?)
+    Ok(hidden.narrow(0, 0, last_rows))
 }
 
 /// Returns the slots of the cache that each prompt gets.
@@ -264,13 +303,9 @@ impl Text {
         Ok(pass.shift(index, dropped, context)?)
     }
 
-    /// Draws the next token from its logits, and appends it.
-    fn add_token(&mut self, scores: &mut [f32], options: &GenerateOptions) -> Result<u32, GenerateError> {
-        apply_repetition_penalty(scores, &self.tokens, options.repetition_penalty);
-        let token = draw(scores, options, self.draws.next_uniform())?;
+    fn add_token(&mut self, token: u32) {
         self.tokens.push(token);
         self.unread += 1;
-        Ok(token)
     }
 }
 

@@ -1,5 +1,5 @@
-//! Computes the loss of a batch and its gradient. Llama models on a CPU use a backward pass written by hand
-//! (`CpuBackward`). Other models and devices use libtorch's autograd: on the whole model, or with `recompute` on one
+//! Computes the loss of a batch and its gradient. Llama and Qwen models use the hand-written pass of `decoder.rs`. GPT-2 and
+//! models that a GPU does not hold as numbers use libtorch's autograd: on the whole model, or with `recompute` on one
 //! block at a time.
 //!
 //! A batch may pass through the model in pieces of `micro_batch` sequences. Each piece adds its share of the gradient,
@@ -8,16 +8,20 @@
 //! The mean is over the tokens that the model is trained to predict; see [`datasets::NO_LOSS`]. Only those get logits.
 //! The conversations of a packed sequence attend only to themselves; see [`datasets::STARTS`].
 
-use tch::{Device, TchError, Tensor};
+use tch::{Kind, TchError, Tensor};
 
-use crate::config::{Precision, TrainingConfig};
-use crate::cpu::{Bf16, Buffer, Number};
+use crate::backend;
+use crate::config::{ModelConfig, Precision, TrainingConfig};
+use crate::decoder::{Batch, Plan, Training};
+use crate::device::allow_tf32;
+use crate::kernels::{norm_of, norm_of_parts, partial_norms};
 use crate::model::{Model, Trimmed, learned};
+use crate::placement::{Frozen, Placement};
 use crate::sketch::{InputSums, StepSums};
+use crate::transfer::host_vec;
 
 mod autograd;
 mod blockwise;
-mod cpu;
 mod graph;
 #[cfg(test)]
 mod masks;
@@ -25,11 +29,9 @@ mod ring;
 
 pub(crate) use autograd::{BYTES_ON_GPU as LOGITS_ON_GPU, BYTES_ON_HOST as LOGITS_ON_HOST};
 pub(crate) use blockwise::streamed_together;
-pub(crate) use cpu::{CpuBackward, Head};
 
 use autograd::Autograd;
 use blockwise::Blockwise;
-use cpu::Batch;
 use graph::OfGraph;
 
 /// Computes gradients of batches of one shape.
@@ -37,120 +39,160 @@ pub struct Gradients {
     /// Number of sequences that go through the model at once.
     micro: usize,
     path: Path,
+    loss: Loss,
 }
 
 enum Path {
-    Cpu(Box<CpuPath>),
+    Own(Box<OwnPath>),
     Autograd(Autograd),
     Blockwise(Blockwise),
     Graph(Box<OfGraph>),
 }
 
-/// The backward pass written by hand, and the gradient of all parameters.
-struct CpuPath {
-    pass: Box<dyn Pass>,
-    flat: Buffer<f32>,
+/// The pass written by hand, and the gradient of all parameters.
+struct OwnPath {
+    pass: Training,
+    flat: Tensor,
     sums: InputSums,
 }
 
-/// A [`CpuBackward`] in either precision, fp32 or bf16.
-trait Pass: Send {
-    fn run(&mut self, model: &Model, batch: &Batch<'_>, gradient: &mut Buffer<f32>) -> Result<f64, TchError>;
-    fn input_gradient(&self) -> Tensor;
+/// The loss of the last batch.
+enum Loss {
+    Mean(f64),
+    /// The losses of each piece's tokens, which are still on their device, and the divisor of their sum.
+    OfTokens(Vec<Tensor>, f64),
 }
 
-impl<N: Number> Pass for CpuBackward<N> {
-    fn run(&mut self, model: &Model, batch: &Batch<'_>, gradient: &mut Buffer<f32>) -> Result<f64, TchError> {
-        Self::run(self, model, batch, gradient)
+impl Loss {
+    fn tensors(&self) -> &[Tensor] {
+        match self {
+            Self::Mean(_) => &[],
+            Self::OfTokens(pieces, _) => pieces,
+        }
     }
 
-    fn input_gradient(&self) -> Tensor {
-        Self::input_gradient(self)
+    /// Returns the mean, from the values of [`Self::tensors`].
+    fn mean(&self, values: &[Vec<f32>]) -> f64 {
+        let sum = |piece: &Vec<f32>| piece.iter().map(|loss| f64::from(*loss)).sum::<f64>();
+        match self {
+            Self::Mean(mean) => *mean,
+            Self::OfTokens(_, targets) => values.iter().map(sum).fold(0.0, |all, piece| all + piece) / targets,
+        }
     }
 }
 
-/// Returns whether this model uses the hand-written backward pass.
-pub(crate) fn has_cpu_backward(model: &Model) -> bool {
-    model.outline().is_none() && !model.placement().is_streamed() && CpuBackward::<f32>::supports(model)
+/// What the host needs to know of a step.
+pub(crate) struct Figures {
+    /// The mean loss in nats per token.
+    pub loss: f64,
+    /// The gradient's L2 norm.
+    pub norm: f64,
+    pub sums: StepSums,
+}
+
+/// Returns the plan of the hand-written pass, if a decoder takes it in this placement. The pass would expand a packed head
+/// whole, for which a GPU that needs packed weights has no room.
+pub(crate) fn own_pass(config: &ModelConfig, training: &TrainingConfig, placement: &Placement) -> Option<Plan> {
+    let (training, device) = (placement.limit(training), placement.device());
+    let is_held = !placement.is_streamed() && (placement.frozen() == Frozen::Expanded || !device.is_cuda());
+    // Equal micro-batches need the least memory, and the placement's limit need not divide the batch.
+    let pieces = training.batch_sequences.div_ceil(training.sequences_at_once());
+    (config.family.has_own_pass() && is_held).then(|| Plan {
+        config: config.clone(),
+        lora: training.lora,
+        device,
+        kind: training.precision.kind(),
+        batch: training.batch_sequences.div_ceil(pieces),
+        seq: training.seq_len,
+        checkpoint: training.recompute,
+    })
 }
 
 impl Gradients {
     /// Allocates the buffers for batches of the shape that `training` sets. [`crate::memory`] estimates their size.
     ///
+    /// It also allows or forbids TF32 on CUDA devices. That setting holds for the whole process, so the last call decides.
+    ///
     /// # Errors
     /// There is too little memory.
     pub fn new(model: &Model, training: &TrainingConfig) -> Result<Self, TchError> {
-        if let Some(outline) = model.outline() {
-            let (micro, path) = (
+        let (micro, path) = if let Some(outline) = model.outline() {
+            (
                 outline.micro_batch,
                 Path::Graph(Box::new(OfGraph::new(model, training)?)),
-            );
-            return Ok(Self { micro, path });
-        }
-        let training = &model.placement().limit(training);
-        let share = training.batch_sequences.div_ceil(model.placement().devices().len());
-        let micro = training.sequences_at_once().min(share);
-        if !has_cpu_backward(model) {
+            )
+        } else if let Some(plan) = own_pass(model.config(), training, model.placement()) {
+            (
+                plan.batch,
+                Path::Own(Box::new(OwnPath::new(model, plan, training.precision)?)),
+            )
+        } else {
+            let training = &model.placement().limit(training);
+            let share = training.batch_sequences.div_ceil(model.placement().devices().len());
             let path = match training.recompute || model.placement().recomputes() {
                 true => Path::Blockwise(Blockwise::new(model, training.precision)?),
                 false => Path::Autograd(Autograd::new(model, training.precision)?),
             };
-            return Ok(Self { micro, path });
-        }
-        // Equal micro-batches need the least memory, and the placement's limit need not divide the batch.
-        let micro = (1..=micro).rfind(|micro| share.is_multiple_of(*micro)).unwrap_or(1);
-        let (seq, again) = (training.seq_len, training.recompute);
-        let pass: Box<dyn Pass> = match training.precision {
-            Precision::Fp32 | Precision::Tf32 => Box::new(CpuBackward::<f32>::new(model, micro, seq, again)?),
-            Precision::Bf16 => Box::new(CpuBackward::<Bf16>::new(model, micro, seq, again)?),
+            (training.sequences_at_once().min(share), path)
         };
-        let cpu_path = CpuPath {
-            pass,
-            flat: Buffer::in_arena(model.layout().total)?,
-            sums: InputSums::new(model.config().dim, Device::Cpu)?,
-        };
-        let path = Path::Cpu(Box::new(cpu_path));
-        Ok(Self { micro, path })
+        Ok(Self {
+            micro,
+            path,
+            loss: Loss::Mean(0.0),
+        })
     }
 
     /// Returns the mean loss in nats per token, and its gradient in the order of [`Layout`](crate::model::Layout), in
     /// the same memory as the parameters. The caller must have checked the shape and the tokens of `batch`.
     pub fn compute(&mut self, model: &Model, batch: &[Vec<u32>]) -> Result<(f64, &Tensor), TchError> {
-        self.compute_share(model, batch, targets_of(batch))
+        self.compute_share(model, batch, targets_of(batch))?;
+        let values = Vec::from_iter(self.loss.tensors().iter().map(host_vec));
+        Ok((self.loss.mean(&values), self.last()))
     }
 
-    /// Like [`Self::compute`], for one device's part of a batch. Divides the summed loss and gradient by `targets`, the
-    /// mean number of predicted tokens in a part, so that the mean over all parts is the result of the whole batch.
-    pub(crate) fn compute_share(
-        &mut self,
-        model: &Model,
-        batch: &[Vec<u32>],
-        targets: f64,
-    ) -> Result<(f64, &Tensor), TchError> {
+    /// Computes the gradient of one device's part of a batch. Divides the summed loss and gradient by `targets`, the mean
+    /// number of predicted tokens in a part, so that the mean over all parts is the result of the whole batch.
+    pub(crate) fn compute_share(&mut self, model: &Model, batch: &[Vec<u32>], targets: f64) -> Result<(), TchError> {
         let trimmed = || Trimmed::split(batch, self.micro, model.device());
-        match &mut self.path {
-            Path::Cpu(own) => Ok((own.compute(model, batch, self.micro, targets)?, own.flat.tensor())),
-            Path::Blockwise(blocks) => blocks.compute(model, &trimmed(), targets),
-            Path::Autograd(autograd) => autograd.compute(model, &trimmed(), targets),
-            Path::Graph(graph) => graph.compute(model, batch, targets),
-        }
+        self.loss = match &mut self.path {
+            Path::Own(own) => Loss::OfTokens(own.compute(model, batch, self.micro, targets)?, targets),
+            Path::Blockwise(blocks) => Loss::Mean(blocks.compute(model, &trimmed(), targets)?.0),
+            Path::Autograd(autograd) => Loss::Mean(autograd.compute(model, &trimmed(), targets)?.0),
+            Path::Graph(graph) => Loss::Mean(graph.compute(model, batch, targets)?.0),
+        };
+        Ok(())
     }
 
     /// Returns the sums for the [sketch](crate::sketch) of the gradient that was computed last.
     pub fn sums(&self, model: &Model) -> Result<StepSums, TchError> {
+        Ok(self.figures(model)?.sums)
+    }
+
+    /// Returns the figures of the gradient that was computed last. They come from a GPU in one copy.
+    pub(crate) fn figures(&self, model: &Model) -> Result<Figures, TchError> {
         let inputs = match &self.path {
-            Path::Cpu(own) => &own.sums,
+            Path::Own(own) => &own.sums,
             Path::Blockwise(blocks) => &blocks.sums,
             Path::Autograd(autograd) => &autograd.sums,
-            Path::Graph(graph) => return Ok(graph.sums.clone()),
+            Path::Graph(graph) => {
+                let (loss, norm, sums) = (self.loss.mean(&[]), norm_of(self.last())?, graph.sums.clone());
+                return Ok(Figures { loss, norm, sums });
+            }
         };
-        inputs.with_weights(self.last(), model.layout())
+        let norms = partial_norms(self.last())?;
+        let further = Vec::from_iter([&norms].into_iter().chain(self.loss.tensors()));
+        let (sums, values) = inputs.with_weights(self.last(), model.layout(), &further)?;
+        Ok(Figures {
+            loss: self.loss.mean(&values[1..]),
+            norm: norm_of_parts(&values[0]),
+            sums,
+        })
     }
 
     /// Returns the gradient that was computed last.
     pub(crate) fn last(&self) -> &Tensor {
         match &self.path {
-            Path::Cpu(own) => own.flat.tensor(),
+            Path::Own(own) => &own.flat,
             Path::Blockwise(blocks) => &blocks.gradient,
             Path::Autograd(autograd) => &autograd.gradient,
             Path::Graph(graph) => &graph.gradient,
@@ -163,9 +205,34 @@ pub(crate) fn targets_of(batch: &[Vec<u32>]) -> f64 {
     learned(batch).count().max(1) as f64
 }
 
-impl CpuPath {
-    fn compute(&mut self, model: &Model, batch: &[Vec<u32>], micro: usize, targets: f64) -> Result<f64, TchError> {
-        let mut loss = 0.0;
+impl OwnPath {
+    fn new(model: &Model, plan: Plan, precision: Precision) -> Result<Self, TchError> {
+        let kernels = backend::for_decoder(model, plan.kind)?;
+        allow_tf32(precision == Precision::Tf32);
+        Ok(Self {
+            // The model knows whether it has adapters, whatever the settings say.
+            pass: Training::new(
+                model,
+                Plan {
+                    lora: model.lora(),
+                    ..plan
+                },
+                kernels,
+            )?,
+            flat: model.placement().zeros(model.layout().total, Kind::Float)?,
+            sums: InputSums::new(model.config().dim, model.device())?,
+        })
+    }
+
+    /// Returns the losses of each piece's tokens.
+    fn compute(
+        &mut self,
+        model: &Model,
+        batch: &[Vec<u32>],
+        micro: usize,
+        targets: f64,
+    ) -> Result<Vec<Tensor>, TchError> {
+        let mut losses = Vec::new();
         self.sums.clear();
         for (i, sequences) in batch.chunks(micro).enumerate() {
             let piece = Batch {
@@ -173,11 +240,13 @@ impl CpuPath {
                 scale: 1.0 / targets as f32,
                 first: i == 0,
             };
-            loss += self.pass.run(model, &piece, &mut self.flat)?;
-            let whole = [sequences.len(), sequences[0].len() - 1];
-            self.sums.add_trimmed(&self.pass.input_gradient(), whole)?;
+            let trained = self.pass.run(model, &piece, &self.flat)?;
+            self.sums
+                .add_trimmed(&trained.input_gradient, [sequences.len(), sequences[0].len() - 1])?;
+            losses.push(trained.losses);
         }
-        Ok(loss / targets)
+        self.pass.rest();
+        Ok(losses)
     }
 }
 
@@ -185,10 +254,10 @@ impl CpuPath {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use datasets::NO_LOSS;
+    use tch::Device;
 
     use super::*;
-    use crate::config::{Family, ModelConfig};
-    use crate::cpu::host_vec;
+    use crate::config::Family;
     use crate::model::init_flat;
 
     #[test]

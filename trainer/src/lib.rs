@@ -13,7 +13,7 @@
 //! A model is a built-in decoder or a captured [`graph`], which runs in a [`sandbox`]. [`architecture`] answers for both.
 //!
 //! Others: [`checkpoint`] (model files), [`hashing`], [`generate`] and [`eval`], [`memory`] (how much memory a round needs),
-//! [`scale`] and [`sums`] (runs with many members), [`sketch`] (what each step shows to auditors), [`device`] (GPUs), [`placement`] (models larger than a GPU),
+//! [`scale`] and [`sums`] (runs with many members), [`sketch`] (what each step shows to auditors), [`device`] (GPUs), [`backend`] (the kernels of each device), [`placement`] (models larger than a GPU),
 //! [`data_parallel`] and [`collective`] (several devices of one peer), [`exact_matmul`] (matrix
 //! products for tests of a peer's speed).
 //!
@@ -61,12 +61,14 @@
 
 pub mod aggregate;
 pub mod architecture;
+pub mod backend;
 pub mod checkpoint;
 pub mod codec;
 pub mod collective;
 pub mod config;
 mod cpu;
 pub mod data_parallel;
+mod decoder;
 pub mod device;
 mod encoding;
 pub mod eval;
@@ -75,6 +77,7 @@ pub mod generate;
 pub mod gradient;
 pub mod graph;
 pub mod hashing;
+mod kernels;
 pub mod local_round;
 pub mod memory;
 pub mod model;
@@ -87,6 +90,7 @@ pub mod sandbox;
 pub mod scale;
 pub mod sketch;
 pub mod sums;
+mod transfer;
 
 // Files and hashes have little-endian floats, and this crate uses the bytes in memory for them without conversion.
 const _: () = assert!(cfg!(target_endian = "little"), "Murmur needs a little-endian processor");

@@ -25,14 +25,14 @@
 //! moves up unchanged, and `top` is the node that remains. The number of steps makes the roots of trees of different
 //! sizes differ.
 
-use tch::{TchError, Tensor};
+use tch::Tensor;
 
 use crate::config::{ConfigError, InnerState, TrainingConfig};
-use crate::gradient::{Gradients, has_cpu_backward, targets_of};
+use crate::gradient::{Figures, Gradients, own_pass, targets_of};
 use crate::memory::{MemoryEstimate, must_recompute, spare};
 use crate::model::Model;
-use crate::optimizer::{Optimizer, clip_scale, learning_rate, norm_of};
-use crate::sketch::{Jitter, PARTS, PartSums, Sketch, StepSums};
+use crate::optimizer::{Optimizer, clip_scale, learning_rate};
+use crate::sketch::{Jitter, PARTS, PartSums, Sketch};
 
 mod sandboxed;
 mod steps;
@@ -86,8 +86,7 @@ pub fn round_in_parts(
     let mut steps = Vec::new();
     take_steps(training.max_inner_steps, inputs, &mut |batch| {
         steps.push(stepper.sums_by_part(model, batch, size)?);
-        let numbers = stepper.start_step(model, batch, targets_of(batch), &mut |loss, _| Ok(loss))?;
-        Ok((numbers, stepper.sums(model)?.sketch()))
+        stepper.sketched_step(model, batch, None)
     })?;
     Ok(steps)
 }
@@ -132,7 +131,8 @@ fn gradients_that_fit(model: &Model, training: &TrainingConfig) -> Result<Gradie
     if model.lora().is_some() && !model.device().is_cuda() {
         training.recompute |= spare::free().is_some_and(|free| must_recompute(model.config(), &training, free.bytes));
     }
-    if has_cpu_backward(model) {
+    let is_on_cpu = model.outline().is_none() && !model.device().is_cuda();
+    if is_on_cpu && own_pass(model.config(), &training, model.placement()).is_some() {
         MemoryEstimate::of_training(model.config(), &training).must_fit()?;
     }
     Ok(Gradients::new(model, &training)?)
@@ -218,33 +218,32 @@ impl Stepper {
     /// Runs one step: forward, backward, clip, update. Returns the loss before the step, and the gradient's norm before
     /// clipping.
     pub fn step(&mut self, model: &mut Model, batch: &[Vec<u32>]) -> StepResult {
-        let numbers = self.start_step(model, batch, targets_of(batch), &mut |loss, _| Ok(loss))?;
+        let figures = self.start_step(model, batch, targets_of(batch), &mut |_| Ok(()))?;
         self.update(model, false)?;
-        Ok(numbers)
+        Ok((figures.loss as f32, figures.norm))
     }
 
     /// Computes the gradient of a step. The update waits for the next step or for [`Self::finish`], because only then is
     /// it known whether this step is the last.
     ///
     /// In data-parallel training, `batch` is one device's part, `targets` is the mean number of predicted tokens in a
-    /// part, and `between` averages loss and gradient over the devices.
+    /// part, and `between` averages the gradient over the devices.
     pub(crate) fn start_step(
         &mut self,
         model: &mut Model,
         batch: &[Vec<u32>],
         targets: f64,
-        between: &mut dyn FnMut(f64, &Tensor) -> Result<f64, LocalError>,
-    ) -> StepResult {
-        let step = self.done;
+        between: &mut dyn FnMut(&Tensor) -> Result<(), LocalError>,
+    ) -> Result<Figures, LocalError> {
         self.check(batch, model)?;
         self.update(model, false)?;
-        let (loss, gradient) = self.gradients.compute_share(model, batch, targets)?;
-        let loss = between(loss, gradient)?;
-        let norm = norm_of(gradient);
-        must_be_finite(step, loss, norm)?;
-        self.pending_clip = Some(clip_scale(norm, self.training.grad_clip));
+        self.gradients.compute_share(model, batch, targets)?;
+        between(self.gradients.last())?;
+        let figures = self.gradients.figures(model)?;
+        must_be_finite(self.done, figures.loss, figures.norm)?;
+        self.pending_clip = Some(clip_scale(figures.norm, self.training.grad_clip));
         self.done += 1;
-        Ok((loss as f32, norm))
+        Ok(figures)
     }
 
     /// Starts a step, and returns its numbers and its sketch. Then adds an auditor's `jitter` to the gradient.
@@ -254,8 +253,7 @@ impl Stepper {
         batch: &[Vec<u32>],
         jitter: Option<Jitter>,
     ) -> SketchedStep {
-        let numbers = self.start_step(model, batch, targets_of(batch), &mut |loss, _| Ok(loss))?;
-        let sketch = self.sums(model)?.sketch();
+        let figures = self.start_step(model, batch, targets_of(batch), &mut |_| Ok(()))?;
         if let Some(jitter) = jitter {
             let precision = self.training.precision;
             let precision = model
@@ -263,12 +261,7 @@ impl Stepper {
                 .map_or(precision, |outline| outline.audited_precision(precision));
             jitter.add(self.gradients.last(), model.layout(), precision, self.done)?;
         }
-        Ok((numbers, sketch))
-    }
-
-    /// Returns the sums for the sketch of the step that was started last.
-    pub(crate) fn sums(&self, model: &Model) -> Result<StepSums, TchError> {
-        self.gradients.sums(model)
+        Ok(((figures.loss as f32, figures.norm), figures.sums.sketch()))
     }
 
     /// Returns the sums of the next step for each `size` sequences of its batch, without taking that step.
@@ -283,7 +276,7 @@ impl Stepper {
         let mut parts = Vec::new();
         for part in batch.chunks(size) {
             self.gradients.compute_share(model, part, targets_of(batch))?;
-            parts.push(self.sums(model)?.weights);
+            parts.push(self.gradients.sums(model)?.weights);
         }
         Ok(PartSums(parts))
     }

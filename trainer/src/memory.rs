@@ -7,9 +7,12 @@
 //!
 //! [`on_gpu`] is the estimate for a GPU.
 
+use tch::{Device, Kind};
+
 use crate::config::{ModelConfig, OptimizerKind, Precision, TrainingConfig};
-use crate::cpu::{Bf16, WIDENED_AT_ONCE, has_fast_bf16};
-use crate::gradient::{CpuBackward, Head, LOGITS_ON_GPU, LOGITS_ON_HOST, streamed_together};
+use crate::cpu::{WIDENED_AT_ONCE, has_fast_bf16};
+use crate::decoder::{Head, Plan, Training};
+use crate::gradient::{LOGITS_ON_GPU, LOGITS_ON_HOST, own_pass, streamed_together};
 use crate::model::Layout;
 use crate::optimizer::muon_temporary_bytes;
 use crate::placement::Frozen;
@@ -49,14 +52,9 @@ impl MemoryEstimate {
     /// A model with adapters can do with the estimate for `recompute`, which it switches on if memory is short.
     pub fn of_training(model: &ModelConfig, training: &TrainingConfig) -> Self {
         let layout = Layout::trained(model, training);
-        let (batch, seq, again) = (training.sequences_at_once(), training.seq_len, training.recompute);
-        let lora = training.lora;
-        let activations = match (model.family.has_cpu_backward(lora.is_some()), training.precision) {
-            (true, Precision::Fp32 | Precision::Tf32) => CpuBackward::<f32>::bytes(model, lora, batch, seq, again),
-            (true, Precision::Bf16) => {
-                CpuBackward::<Bf16>::bytes(model, lora, batch, seq, again) + widened_product(model, batch * seq)
-            }
-            _ => by_autograd(model, training),
+        let activations = match own_pass(model, training, &Device::Cpu.into()) {
+            Some(plan) => Training::bytes(&plan) + widened_product(&plan),
+            None => by_autograd(model, training),
         };
         let all = 4 * layout.total as u64;
         let matrices = 4 * layout.matrices.len() as u64;
@@ -144,14 +142,19 @@ fn packed_bytes(model: &ModelConfig, file_bytes: u64, values: usize) -> u64 {
 /// Returns the bytes of temporary memory that bf16 matrix products take on processors without instructions for
 /// them, where the factors are converted to fp32. Returns 0 on other processors. The result is the size of
 /// the largest product's pieces in fp32, plus half, because the allocator returns only part of what is freed.
-fn widened_product(model: &ModelConfig, rows: usize) -> u128 {
-    if has_fast_bf16() {
+fn widened_product(plan: &Plan) -> u128 {
+    if plan.kind == Kind::Float || has_fast_bf16() {
         return 0;
     }
+    let (model, rows) = (&plan.config, plan.batch * plan.seq);
     let (dim, up, vocab) = (model.dim as u128, 2 * model.ffn as u128, model.vocab_size as u128);
     let rows = rows.min(WIDENED_AT_ONCE as usize);
     let feed_forward = 4 * (rows as u128 * (dim + up) + dim * up);
-    let head = 2 * Head::<Bf16>::bytes(rows, model.vocab_size) + 4 * dim * vocab;
+    let head = 2 * Head::bytes(&Plan {
+        batch: 1,
+        seq: rows,
+        ..plan.clone()
+    }) + 4 * dim * vocab;
     feed_forward.max(head) * 3 / 2
 }
 

@@ -3,8 +3,9 @@
 //! [`Model`] is a Llama decoder (RMSNorm, RoPE, grouped-query attention, SwiGLU), also with the biases of Qwen2 or the
 //! norms of Qwen3. Or it is GPT-2 (LayerNorm, learned positions, GELU, biases everywhere).
 //!
-//! A model may instead be a captured graph (`model/graph.rs`), which uses none of this forward pass. Generation
-//! and evaluation go through `model/inference.rs`, which takes these blocks on a GPU, and kernels of its own on a CPU.
+//! These blocks train GPT-2 and offloaded models by autograd, evaluate on a GPU, and are the reference of all tests. The
+//! other families train by the hand-written pass of `decoder.rs`, which also generates on a GPU. A CPU generates and
+//! evaluates by `model/inference/cpu.rs`. A captured graph (`model/graph.rs`) uses none of them.
 //!
 //! All parameters are views into one flat tensor, in the order of [`Layout`], which is split once per forward pass. The
 //! gradient is therefore one flat tensor as well, and clipping, optimizer steps, hashes and the pseudo-gradient are
@@ -24,10 +25,11 @@ use datasets::{NO_LOSS, STARTS};
 use tch::{Device, Kind, Reduction, TchError, Tensor};
 
 use crate::config::{ConfigError, Family, LoraConfig, ModelConfig, Precision, RopeScaling};
-use crate::cpu::{host_slice, host_slice_mut, host_vec, in_pairs, upload, widened};
-use crate::device::attends_in_fp32;
+use crate::cpu::{host_slice, host_slice_mut, in_pairs, widened};
 use crate::placement::{Frozen, Placement};
+use crate::transfer::{host_vec, upload};
 
+mod attention;
 mod attention_mask;
 mod base;
 mod engine;
@@ -42,11 +44,13 @@ mod source;
 mod trimmed;
 mod weight;
 
+pub(crate) use attention::attend;
 pub(crate) use attention_mask::{Positions, conversation_starts};
 use base::Base;
 use engine::Engine;
-pub(crate) use inference::{Batch, Pass};
-use kv_cache::{BlockCache, KvCache};
+pub(crate) use inference::{Batch, Pass, log_probabilities_by};
+use kv_cache::BlockCache;
+pub(crate) use kv_cache::KvCache;
 pub use layout::{Entry, Layout, init_flat};
 pub(crate) use lora::{adapted_matrices, merge_rows};
 pub use lora::{init_adapters, merge_adapters};
@@ -145,16 +149,40 @@ impl Model {
     /// As for [`Self::new`], or `source` belongs to another model, or its files cannot be read.
     #[doc(hidden)]
     pub fn in_place(config: &ModelConfig, source: &FrozenModel, context: usize) -> Result<Self, ModelError> {
-        config.validate()?;
         let tensors = source.0.tensors();
-        must_have(config, tensors.last().map_or(0, |(range, _)| range.end))?;
         let bytes = tensors
             .iter()
             .map(|(range, encoding)| encoding.bytes_of(range.len()) as u64);
         let placement = Placement::from(Device::Cpu).with_frozen(Frozen::Packed {
             file_bytes: bytes.sum(),
         });
-        let mut frozen = Base::zeros(config, None, Kind::Float, &placement)?;
+        Self::only_frozen(config, source, context, Kind::Float, placement)
+    }
+
+    /// Creates a model that holds the matrices of `source` on a GPU in bf16, and generates in that precision. It reads at most
+    /// `context` tokens at once. [`generates_in_bf16`](crate::backend::generates_in_bf16) must allow it.
+    ///
+    /// # Errors
+    /// As for [`Self::in_place`].
+    pub fn in_bf16(
+        config: &ModelConfig,
+        source: &FrozenModel,
+        context: usize,
+        gpu: Device,
+    ) -> Result<Self, ModelError> {
+        Self::only_frozen(config, source, context, Kind::BFloat16, gpu.into())
+    }
+
+    fn only_frozen(
+        config: &ModelConfig,
+        source: &FrozenModel,
+        context: usize,
+        kind: Kind,
+        placement: Placement,
+    ) -> Result<Self, ModelError> {
+        config.validate()?;
+        must_have(config, source.0.tensors().last().map_or(0, |(range, _)| range.end))?;
+        let mut frozen = Base::zeros(config, None, kind, &placement)?;
         frozen.read_from(source, config, &placement)?;
         let shortened = ModelConfig {
             max_seq_len: config.max_seq_len.min(context),
@@ -200,6 +228,18 @@ impl Model {
         self.base.as_ref()?.lora
     }
 
+    /// Returns whether the decoder's own parameters are frozen, with adapters or without.
+    pub(crate) fn is_frozen(&self) -> bool {
+        self.base.is_some()
+    }
+
+    /// Returns whether [`Self::in_bf16`] has made this model.
+    pub(crate) fn is_in_bf16(&self) -> bool {
+        self.base
+            .as_ref()
+            .is_some_and(|base| base.lora.is_none() && base.kind == Kind::BFloat16)
+    }
+
     /// Returns one frozen tensor or several neighbours, by their range in [`Layout::new`]. `None` without adapters.
     pub(crate) fn frozen(&self, range: Range<usize>, kind: Kind) -> Result<Option<Tensor>, TchError> {
         self.base
@@ -213,13 +253,12 @@ impl Model {
         self.base.as_ref().is_some_and(Base::has_changed)
     }
 
-    /// Returns norms, biases or a trained embedding, by their range in [`Layout::new`]. The slice is empty on a GPU.
-    pub(crate) fn host_vector(&self, range: Range<usize>) -> &[f32] {
-        let found = match &self.base {
-            Some(base) => base.host_vector(range),
-            None => host_slice(&self.flat).map(|flat| &flat[range]),
-        };
-        found.unwrap_or_default()
+    /// Returns norms or biases in fp32, by their range in [`Layout::new`].
+    pub(crate) fn vector(&self, range: Range<usize>) -> Result<Tensor, TchError> {
+        match self.frozen(range.clone(), Kind::Float)? {
+            Some(frozen) => Ok(frozen),
+            None => self.flat().f_narrow(0, range.start as i64, range.len() as i64),
+        }
     }
 
     /// Returns the decoder's shape, or a graph's [stand-in](crate::graph::Outline::stand_in).
@@ -271,12 +310,17 @@ impl Model {
         &self.splits
     }
 
-    /// Returns cosines and sines of the rotation, `[max_seq_len, hd]` each, or `None` if positions are learned. Both halves
-    /// of a row have the same angles, and the first half of the sines is negated.
-    pub(crate) fn rope_tables(&self) -> Option<[Vec<f32>; 2]> {
-        let turns = &self.ropes.first()?.turns;
-        let [cos, sin] = [0, 1].map(|part| turns.select(3, part));
-        Some([[&cos, &cos], [&sin.neg(), &sin]].map(|halves| host_vec(&Tensor::cat(&halves, 2))))
+    /// Returns the cosine and the sine of each angle of the rotation, `[max_seq_len, hd / 2, 2]`, or `None` if positions are
+    /// learned.
+    pub(crate) fn turns(&self) -> Option<Tensor> {
+        Some(self.ropes.first()?.turns.squeeze_dim(1))
+    }
+
+    /// Returns rotated keys `[.., hd]` in fp32, as they would be `distance` positions earlier. Dimension i rotates with
+    /// i + hd / 2. The model must have RoPE.
+    pub(crate) fn rotate_halves_back(&self, keys: &Tensor, distance: i64) -> Tensor {
+        let pairs = self.ropes[0].rotate_back(&in_rotated_pairs(&keys.unflatten(-1, [2, -1])), distance);
+        pairs.unflatten(-1, [-1, 2]).transpose(-1, -2).flatten(-2, -1)
     }
 
     /// Returns the tensor of all parameters, which the optimizer changes in place.
@@ -495,30 +539,11 @@ impl Model {
         positions: &Positions,
         cached: Option<&mut BlockCache>,
     ) -> Tensor {
-        let (heads, kv_heads) = (self.config.heads as i64, self.config.kv_heads as i64);
-        let [mut q, mut k, mut v] = self.split_heads(qkv, vectors, positions);
+        let [q, mut k, mut v] = self.split_heads(qkv, vectors, positions);
         if let Some(cached) = cached {
             [k, v] = cached.with([k, v], positions);
         }
-        if attends_in_fp32(self.config.head_dim(), q.kind(), q.device()) {
-            [q, k, v] = [q, k, v].map(|t| t.to_kind(Kind::Float));
-        }
-        let [mut q, mut k, mut v] = [&q, &k, &v].map(widened);
-        let (mask, shape) = (positions.mask(q.kind()), q.size());
-        let is_decoding = positions.seq == 1 && mask.is_some();
-        if is_decoding {
-            // The query heads of one key head count as its positions, so that the cache is not repeated below.
-            q = q.reshape([shape[0], kv_heads, -1, shape[3]]);
-        } else if kv_heads != heads && q.device().is_cuda() && (q.kind() == Kind::Float || mask.is_some()) {
-            // CUDA's fused kernel for fp32 and for masks takes no shared key heads, and plain products would store all
-            // scores. So each key and value head is repeated for its query heads.
-            [k, v] = [k, v].map(|t| t.repeat_interleave_self_int(heads / kv_heads, 1, None));
-        }
-        // A mask is causal already.
-        let (causal, shared) = (mask.is_none(), k.size()[1] != q.size()[1]);
-        let y = Tensor::scaled_dot_product_attention(&q, &k, &v, mask, 0.0, causal, None, shared);
-        let y = if is_decoding { y.reshape(shape) } else { y }.to_kind(qkv.kind());
-        y.transpose(1, 2).reshape([-1, self.config.q_dim() as i64]) // [rows, heads * hd]
+        attend([q, k, v], positions)
     }
 
     /// Returns queries, keys and values, `[batch, heads, seq, hd]` each. Queries and keys are normalised and rotated.

@@ -21,35 +21,36 @@ use std::ops::Range;
 
 use tch::{TchError, Tensor};
 
+use crate::backend;
 use crate::config::{
     InnerState, ModelConfig, OptimizerConfig, OptimizerKind, Precision, ScheduleConfig, ScheduleShape, TrainingConfig,
 };
-use crate::cpu::{host_vec, upload};
+use crate::kernels::Kernels;
 use crate::model::Layout;
 use crate::placement::Placement;
+use crate::transfer::{host_vec, upload};
 
 mod adamw;
 mod first_momentum;
 mod group;
 mod muon;
-mod newton_schulz;
-mod norm;
 mod sgd;
 
 use adamw::AdamW;
 pub use first_momentum::FirstMomentum;
 use group::Group;
+pub(crate) use group::PIECE;
 use muon::Muon;
 pub use muon::muon_operations;
 pub(crate) use muon::{muon_bytes_of_graph, muon_bytes_on_gpu, muon_temporary_bytes};
-pub(crate) use norm::norm_of;
-pub(crate) use sgd::SGD_PIECE;
 use sgd::Sgd;
 
 /// An inner optimizer with its state.
 pub struct Optimizer {
     config: OptimizerConfig,
     rule: Rule,
+    /// The backend of the device that holds the state.
+    kernels: Box<dyn Kernels>,
 }
 
 enum Rule {
@@ -67,6 +68,7 @@ impl Optimizer {
         layout: &Layout,
         placement: &Placement,
     ) -> Result<Self, TchError> {
+        let kernels = backend::on(placement.home(), precision.kind())?;
         let group = |range: &Range<usize>, decay, eps| Group {
             range: range.clone(),
             decay,
@@ -97,22 +99,22 @@ impl Optimizer {
         Ok(Self {
             config: config.clone(),
             rule,
+            kernels,
         })
     }
 
     /// Runs one step. `params` and `gradient` are flat, `[total]`, in the same memory as the state. The gradient is
-    /// multiplied by `scale` (clipping). `params` must be the tensor that owns its memory, not a view, and no autograd
-    /// graph may still need its old values.
+    /// multiplied by `scale` (clipping). No autograd graph may still need the old values of `params`.
     pub fn step(&mut self, params: &mut Tensor, gradient: &Tensor, scale: f64, lr: f64) -> Result<(), TchError> {
+        let (kernels, params) = (&*self.kernels, &params.f_detach()?);
         match &mut self.rule {
-            Rule::AdamW(adamw, groups) => adamw.step(&self.config, groups, params, gradient, scale, lr),
-            Rule::Sgd(sgd, groups) => sgd.step(groups, params, gradient, scale, lr),
+            Rule::AdamW(adamw, groups) => adamw.step(kernels, &self.config, groups, [params, gradient], scale, lr),
+            Rule::Sgd(sgd, groups) => sgd.step(kernels, groups, [params, gradient], scale, lr),
             Rule::Muon(muon, adamw, groups) => {
-                adamw.step(&self.config, groups, params, gradient, scale, lr);
-                muon.step(params, gradient, scale, lr)?;
+                adamw.step(kernels, &self.config, groups, [params, gradient], scale, lr)?;
+                muon.step(kernels, [params, gradient], scale, lr)
             }
         }
-        Ok(())
     }
 }
 

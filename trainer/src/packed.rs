@@ -229,7 +229,7 @@ fn joined(mut low: Tensor, bits: i64, mut high: Tensor) -> Result<Tensor> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cpu::host_vec;
+    use crate::transfer::host_vec;
 
     #[test]
     fn the_operators_give_the_values_of_the_plain_decoder() {

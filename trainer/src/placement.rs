@@ -128,11 +128,16 @@ impl Placement {
         &self.devices
     }
 
+    /// Returns the device that holds the large arrays.
+    pub(crate) fn home(&self) -> Device {
+        if self.is_streamed { Device::Cpu } else { self.devices[0] }
+    }
+
     /// Allocates a large array of `len` zeros.
     pub(crate) fn zeros(&self, len: usize, kind: Kind) -> Result<Tensor, TchError> {
-        match self.is_streamed || self.devices[0] == Device::Cpu {
-            true => arena_zeros(len, kind),
-            false => Tensor::f_zeros([len as i64], (kind, self.devices[0])),
+        match self.home() {
+            Device::Cpu => arena_zeros(len, kind),
+            device => Tensor::f_zeros([len as i64], (kind, device)),
         }
     }
 }

@@ -12,15 +12,17 @@ use std::sync::Arc;
 
 use tch::{Device, Kind, Tensor};
 
-use crate::cpu::{has_onednn, host_vec};
+use crate::backend::use_plain_on_gpus;
+use crate::cpu::has_onednn;
 use crate::device::{allow_tf32, gpus, load_cuda, release_gpu_cache, why_no_gpu};
-use crate::gradient::Gradients;
+use crate::gradient::{Figures, Gradients};
 use crate::graph::wire::{Request, receive, send, send_error};
 use crate::graph::{ARGUMENT, Cache, Graph, round_as_pytorch};
 use crate::local_round::{LocalError, Stepper, set_threads};
 use crate::model::Model;
 use crate::placement::Placement;
 use crate::sketch::{Jitter, Sketch};
+use crate::transfer::host_vec;
 
 #[cfg(target_os = "linux")]
 mod confine;
@@ -111,6 +113,8 @@ fn start(socket: &mut File) -> Outcome<Device> {
         load_cuda();
         // libtorch starts with TF32 for convolutions. A round chooses by its precision.
         allow_tf32(false);
+        // A confined process cannot load the compiler of the CUDA kernels.
+        use_plain_on_gpus(true);
     }
     // libtorch and the driver read about the machine when they first compute.
     let warm_up = || -> Outcome<()> {
@@ -179,10 +183,10 @@ impl Server {
             Request::Gradient { targets, training } => {
                 let batch = sequences(socket, training.seq_len + 1)?;
                 let mut gradients = Gradients::new(model, &training)?;
-                let (loss, gradient) = gradients.compute_share(model, &batch, targets)?;
+                gradients.compute_share(model, &batch, targets)?;
+                let Figures { loss, sums, .. } = gradients.figures(model)?;
                 send(socket, &[loss])?;
-                send(socket, &host_vec(gradient))?;
-                let sums = gradients.sums(model)?;
+                send(socket, &host_vec(gradients.last()))?;
                 send(socket, &sums.inputs)?;
                 send(socket, &sums.weights)?;
             }

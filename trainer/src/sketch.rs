@@ -23,8 +23,8 @@ use std::cell::OnceCell;
 use tch::{TchError, Tensor};
 
 use crate::config::Precision;
-use crate::cpu::host_vec;
 use crate::model::Layout;
+use crate::transfer::host_vec;
 
 /// Number of `f32` values that store a sketch.
 pub const SKETCH_VALUES: usize = 128;
@@ -162,8 +162,13 @@ impl InputSums {
         Ok(())
     }
 
-    /// Returns the sums of the step that has this flat gradient.
-    pub(crate) fn with_weights(&self, gradient: &Tensor, layout: &Layout) -> Result<StepSums, TchError> {
+    /// Returns the sums of the step that has this flat gradient, and the values of some `further` tensors in fp32.
+    pub(crate) fn with_weights(
+        &self,
+        gradient: &Tensor,
+        layout: &Layout,
+        further: &[&Tensor],
+    ) -> Result<(StepSums, Vec<Vec<f32>>), TchError> {
         let (count, len) = weight_sums(layout);
         let signs = match self.weight_signs.get() {
             Some(kept) => kept,
@@ -176,10 +181,14 @@ impl InputSums {
         let rows = rows.f_narrow(0, 0, count as i64)?;
         // Pieces on the gradient's device come to the host in one copy.
         let flat = |piece: &Tensor| piece.f_to_device(gradient.device())?.f_view([-1]);
-        let parts = self.pieces.iter().map(flat).chain([rows.f_mv(signs)]);
-        let mut inputs = host_vec(&Tensor::f_cat(&parts.collect::<Result<Vec<_>, _>>()?, 0)?);
-        let weights = inputs.split_off(inputs.len() - count);
-        Ok(StepSums { inputs, weights })
+        let weights = rows.f_mv(signs)?;
+        let parts = self.pieces.iter().chain([&weights]).chain(further.iter().copied());
+        let mut inputs = host_vec(&Tensor::f_cat(&parts.map(flat).collect::<Result<Vec<_>, _>>()?, 0)?);
+        let mut last = |len: usize| inputs.split_off(inputs.len() - len);
+        let mut values = Vec::from_iter(further.iter().rev().map(|tensor| last(tensor.numel())));
+        values.reverse();
+        let weights = last(count);
+        Ok((StepSums { inputs, weights }, values))
     }
 }
 

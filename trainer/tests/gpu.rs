@@ -7,22 +7,25 @@ mod simulated_gpu;
 
 use std::sync::{Mutex, PoisonError};
 
-use datasets::NO_LOSS;
+use datasets::{NO_LOSS, STARTS};
+use simulated_gpu::is_repeated_with;
 use tch::Device;
+use trainer::backend::{has_own_kernels, use_plain_on_gpus};
 use trainer::config::{Family, LoraConfig, ModelConfig, OptimizerKind, Precision, TrainingConfig};
 use trainer::device::gpus;
 use trainer::eval::validation_loss;
 use trainer::exact_matmul::RoundedProducts;
+use trainer::generate::{GenerateOptions, Prompt, generate_all, prefill};
 use trainer::gradient::Gradients;
 use trainer::local_round::{LocalRound, RoundInputs, sketched_round};
-use trainer::model::{FrozenModel, Layout, Model, init_adapters, init_flat};
+use trainer::model::{FrozenModel, Model, init_adapters, init_flat};
 use trainer::placement::{Frozen, Placement};
 use trainer::sketch::SUMS_PER_TOKEN;
 
 const FAMILIES: [Family; 4] = [Family::Llama, Family::Qwen2, Family::Qwen3, Family::Gpt2];
 
 /// Runs `test` with at least `count` GPUs. If this process has fewer, another one repeats the calling test on simulated
-/// GPUs. `test` must be a closure of that test's function, because the closure's type gives the test's name.
+/// GPUs.
 fn with_gpus(count: usize, test: impl FnOnce()) {
     if gpus() >= count {
         // The switch for TF32 holds for the whole process.
@@ -30,18 +33,8 @@ fn with_gpus(count: usize, test: impl FnOnce()) {
         let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
         return test();
     }
-    let is_repetition = std::env::var_os("SIMULATED_GPU_COUNT").is_some();
+    let is_repetition = is_repeated_with(&[("COUNT", &count.to_string())]);
     assert!(!is_repetition, "{}", trainer::device::why_no_gpu());
-    let name = std::any::type_name_of_val(&test).split("::").nth(1).unwrap();
-    let mut again = simulated_gpu::command(std::env::current_exe().unwrap());
-    again.env("SIMULATED_GPU_COUNT", count.to_string());
-    again.args(["--exact", name, "--include-ignored", "--nocapture", "--color=never"]);
-    let output = again.output().unwrap();
-    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    // The gate counts the lines that begin with `test result`.
-    let said = said.replace('\n', "\n  ");
-    assert!(output.status.success() && said.contains("ok. 1 passed"), "{said}");
-    println!("On the simulated GPU:{said}");
 }
 
 /// The size of a model and its round. `dim` is also the length of the sequences.
@@ -120,7 +113,14 @@ fn distance(a: &[f32], b: &[f32]) -> f64 {
     norm(&mut a.iter().zip(b).map(|(a, b)| a - b)) / norm(&mut b.iter().copied())
 }
 
-/// Compares rounds on GPUs with the CPU's: resident, with `recompute`, and streamed to all GPUs.
+fn with_plain<T>(work: impl FnOnce() -> T) -> T {
+    use_plain_on_gpus(true);
+    let result = work();
+    use_plain_on_gpus(false);
+    result
+}
+
+/// Compares rounds on GPUs with the CPU's: resident, with `recompute`, streamed to all GPUs, and with the plain backend.
 fn compare_rounds(size: Size) {
     let all: Vec<Device> = (0..gpus()).map(Device::Cuda).collect();
     for family in FAMILIES {
@@ -140,11 +140,13 @@ fn compare_rounds(size: Size) {
                     round(&config, &training, Device::Cuda(0)),
                     round(&config, &recomputing, Device::Cuda(0)),
                     round(&config, &training, Placement::streamed(&all)),
+                    with_plain(|| round(&config, &training, Device::Cuda(0))),
                 ];
                 let apart = there.map(|there| distance(&there.pseudo_gradient, &here.pseudo_gradient));
-                let [resident, recomputed, streamed] = apart;
+                let [resident, recomputed, streamed, plain] = apart;
+                assert!(has_own_kernels(Device::Cuda(0), precision).unwrap());
                 let found = format!(
-                    "{family:?} {kind:?} {precision:?}: resident {resident:.1e}, recomputed {recomputed:.1e}, streamed {streamed:.1e}"
+                    "{family:?} {kind:?} {precision:?}: resident {resident:.1e}, recomputed {recomputed:.1e}, streamed {streamed:.1e}, plain {plain:.1e}"
                 );
                 println!("{found}");
                 assert!(apart.iter().all(|apart| *apart < bound), "{found}");
@@ -176,6 +178,20 @@ fn the_loss_on_a_gpu_is_that_of_the_cpu() {
             let (here, there) = (loss(Device::Cpu), loss(Device::Cuda(0)));
             assert!((here - there).abs() < 1e-5 * here, "{family:?}: {here} {there}");
         }
+    });
+}
+
+#[test]
+fn a_long_model_reaches_the_gpu_and_returns_unchanged() {
+    with_gpus(1, || {
+        let config = ModelConfig {
+            vocab_size: 140_001,
+            ..model(Family::Llama, LONGER)
+        };
+        let params = Vec::from_iter((0..config.param_count()).map(|i| (i % 1_000_003) as f32));
+        let mut model = Model::new(&config, Device::Cuda(0)).unwrap();
+        model.load_flat(&params).unwrap();
+        assert!(params.len() > 1 << 24 && model.read_flat() == params);
     });
 }
 
@@ -238,13 +254,7 @@ fn ranks_on_gpus_get_the_sum() {
 #[cfg(feature = "nccl")]
 #[test]
 fn a_first_sum_that_hangs_ends_with_the_cure() {
-    if std::env::var_os("SIMULATED_GPU_BROKEN_P2P").is_none() {
-        let mut again = simulated_gpu::command(std::env::current_exe().unwrap());
-        again.args(["--exact", std::thread::current().name().unwrap(), "--color=never"]);
-        again.envs([("SIMULATED_GPU_COUNT", "2"), ("SIMULATED_GPU_BROKEN_P2P", "1")]);
-        let output = again.env_remove("NCCL_P2P_DISABLE").output().unwrap();
-        let said = String::from_utf8_lossy(&output.stdout).replace('\n', "\n  ");
-        assert!(output.status.success() && said.contains("ok. 1 passed"), "{said}");
+    if !is_repeated_with(&[("COUNT", "2"), ("BROKEN_P2P", "1")]) {
         return;
     }
     assert_eq!(gpus(), 2);
@@ -284,15 +294,9 @@ fn sum_over(count: usize) {
 /// Returns a function that reads the counters of the simulated GPU. If there are none, another process repeats the
 /// calling test with them, and the result is `None`.
 fn counters() -> Option<impl Fn(&str) -> usize> {
-    let Some(report) = std::env::var_os("SIMULATED_GPU_REPORT") else {
-        let report = tempfile::NamedTempFile::new().unwrap();
-        let mut again = simulated_gpu::command(std::env::current_exe().unwrap());
-        again.args(["--exact", std::thread::current().name().unwrap(), "--color=never"]);
-        let output = again.env("SIMULATED_GPU_REPORT", report.path()).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stdout).replace('\n', "\n  ");
-        assert!(output.status.success() && said.contains("ok. 1 passed"), "{said}");
-        return None;
-    };
+    let file = tempfile::NamedTempFile::new().unwrap();
+    is_repeated_with(&[("REPORT", file.path().to_str().unwrap())]).then_some(())?;
+    let report = std::env::var_os("SIMULATED_GPU_REPORT").unwrap();
     assert_eq!(gpus(), 1);
     Some(move |name: &str| {
         let all: serde_json::Value = serde_json::from_slice(&std::fs::read(&report).unwrap()).unwrap();
@@ -309,8 +313,9 @@ fn adapters_on_a_gpu_multiply_only_what_learned_tokens_need_and_get_the_gradient
         batch_sequences: 2,
         ..training(OptimizerKind::AdamW, Precision::Fp32, LONGER)
     };
-    // Each sequence has a question, an answer of 20 tokens, and padding. A GPU reads 64 of its 128 positions.
-    let (mut batch, rows, learned) = (batch(0, 2, LONGER.dim), 2 * 64, 2 * 20);
+    // Each sequence has a question, an answer of 20 tokens, and padding. The pass reads 49 of its 128 positions, and
+    // autograd on a GPU reads 64.
+    let (mut batch, learned) = (batch(0, 2, LONGER.dim), 2 * 20);
     for (position, token) in batch.iter_mut().flat_map(|sequence| sequence.iter_mut().enumerate()) {
         *token |= if (30..50).contains(&position) { 0 } else { NO_LOSS };
     }
@@ -326,24 +331,71 @@ fn adapters_on_a_gpu_multiply_only_what_learned_tokens_need_and_get_the_gradient
             gradients.sums(&model).unwrap().inputs,
         )
     };
-    let (expected, mut before) = (step(Device::Cpu.into()), 0);
-    let (gpu, frozen) = (Device::Cuda(0), Layout::new(&config).matrices.len());
-    for (placement, forward) in [
-        (gpu.into(), 1),
-        (Placement::from(gpu).with_limits(2, true), 2),
-        (Placement::streamed(&[gpu]), 2),
+    let (expected, gpu) = (step(Device::Cpu.into()), Device::Cuda(0));
+    assert!(has_own_kernels(gpu, Precision::Fp32).unwrap());
+    // The multiplications of a row in each block's attention and feed-forward layer, with so many forward passes.
+    let (dim, kv, ffn) = (config.dim, config.dim / 2, config.ffn);
+    let of = |forward: usize, frozen: usize, sides: usize| (forward + 1) * frozen + (forward + 2) * lora.rank * sides;
+    let attention = |forward| of(forward, 2 * dim * (dim + kv), 6 * dim + 2 * kv);
+    let feed = |forward| of(forward, 3 * dim * ffn, 3 * (dim + ffn));
+    // The last block is never recomputed, and its feed-forward layer gets only the learned rows. Recomputing ends before `down`.
+    let own = |forward| {
+        let block = attention(forward) + feed(forward) - (forward - 1) * (dim * ffn + lora.rank * (dim + ffn));
+        2 * 49 * (2 * block + attention(1) + dim * SUMS_PER_TOKEN) + learned * feed(1)
+    };
+    for (placement, in_blocks) in [
+        (gpu.into(), own(1)),
+        (Placement::from(gpu).with_limits(2, true), own(2)),
+        (
+            Placement::streamed(&[gpu]),
+            2 * 64 * (3 * (attention(2) + feed(2)) + dim * SUMS_PER_TOKEN),
+        ),
     ] {
+        let before = counter("multiplications");
         let found = step(placement);
         assert!(distance(&found.0, &expected.0) < 1e-4 && distance(&found.1, &expected.1) < 1e-4);
-        let in_blocks = (forward + 1) * frozen + (forward + 2) * adapters.len();
-        let needed = rows * (in_blocks + config.dim * SUMS_PER_TOKEN) + 2 * learned * config.vocab_size * config.dim;
+        let needed = in_blocks + 2 * learned * config.vocab_size * dim;
         assert_eq!(counter("multiplications") - before, needed);
-        before += needed;
     }
 }
 
 #[test]
-fn a_step_that_fits_the_gpu_uploads_only_its_tokens_and_waits_four_times() {
+fn adapters_on_conversations_need_no_mask_and_get_the_gradient_of_the_cpu() {
+    let Some(counter) = counters() else { return };
+    let (lora, mut batch) = (LoraConfig { rank: 4, alpha: 8 }, batch(0, SHORT.sequences, SHORT.dim));
+    for (row, start) in [(0, 5), (0, 6), (0, 20), (2, 31)] {
+        batch[row][start] |= STARTS | NO_LOSS;
+    }
+    for family in &FAMILIES[..3] {
+        for (precision, bound) in [(Precision::Fp32, 1e-4), (Precision::Bf16, 3e-2)] {
+            let config = model(*family, SHORT);
+            let training = TrainingConfig {
+                lora: Some(lora),
+                ..training(OptimizerKind::AdamW, precision, SHORT)
+            };
+            let gradient = |device: Device| {
+                let mut model = Model::with_adapters(&config, lora, &init_flat(&config, 1), precision, device).unwrap();
+                let adapters = Vec::from_iter(init_adapters(&config, lora, 2).iter().map(|x| x + 0.01));
+                let mut gradients = Gradients::new(&model, &training).unwrap();
+                model.load_flat(&adapters).unwrap();
+                let masks = counter("masks");
+                let gradient = gradients.compute(&model, &batch).unwrap().1.to_device(Device::Cpu);
+                (Vec::<f32>::try_from(gradient).unwrap(), counter("masks") - masks)
+            };
+            let [own, plain] = [gradient(Device::Cuda(0)), with_plain(|| gradient(Device::Cuda(0)))];
+            assert_eq!([own.1, plain.1], [0, config.layers], "{family:?} {precision:?}");
+            let expected = gradient(Device::Cpu).0;
+            let apart = [own, plain].map(|(found, _)| distance(&found, &expected));
+            assert!(
+                apart.iter().all(|apart| *apart < bound),
+                "{family:?} {precision:?}: {apart:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_step_that_fits_the_gpu_uploads_only_its_tokens_and_waits_once() {
     let Some(counter) = counters() else { return };
     let training = training(OptimizerKind::Muon, Precision::Bf16, SHORT);
     for micro in [SHORT.sequences, 1] {
@@ -359,10 +411,95 @@ fn a_step_that_fits_the_gpu_uploads_only_its_tokens_and_waits_four_times() {
             observe: &mut |_, _| counted.push(["waits", "uploaded"].map(&counter)),
         };
         sketched_round(&mut model, &training, inputs, None).unwrap();
-        // The host waits for the upload, the loss, the gradient's norm and the sketch.
+        // The tokens go up as inputs and as targets, and with their order for the embedding's gradient.
         let last_step = [0, 1].map(|i| counted[2][i] - counted[1][i]);
-        assert_eq!(last_step, [4, 8 * SHORT.sequences * (SHORT.dim + 1)], "{micro}");
+        assert_eq!(last_step, [1, 4 * 8 * SHORT.sequences * SHORT.dim], "{micro}");
     }
+}
+
+/// Returns a model's parameters, large enough for attention to matter, and rounded to bf16.
+fn in_bf16(config: &ModelConfig) -> Vec<f32> {
+    let enlarged = init_flat(config, 3)
+        .into_iter()
+        .map(|x| if x == 1.0 { x } else { 8.0 * x });
+    enlarged.map(|x| half::bf16::from_f32(x).to_f32()).collect()
+}
+
+/// Three prompts with a shared start and different lengths.
+fn prompts() -> Vec<Prompt> {
+    let prompt = |len: u32| Prompt {
+        tokens: (0..6).chain((0..len).map(|i| 40 * len + i)).collect(),
+        seed: len.into(),
+    };
+    [1, 9, 4].map(prompt).into()
+}
+
+#[test]
+fn generating_on_a_gpu_copies_only_the_tokens_to_the_host() {
+    let Some(counter) = counters() else { return };
+    let (config, gpu) = (model(Family::Qwen3, SHORT), Device::Cuda(0));
+    let (params, mut in_fp32) = (in_bf16(&config), Model::new(&config, gpu).unwrap());
+    in_fp32.load_flat(&params).unwrap();
+    let narrow = Model::in_bf16(&config, &FrozenModel::of_values(&config, params), SHORT.dim, gpu).unwrap();
+    assert!(has_own_kernels(gpu, Precision::Bf16).unwrap());
+    let options = GenerateOptions {
+        max_tokens: 10,
+        top_p: 0.9,
+        repetition_penalty: 1.2,
+        ..GenerateOptions::default()
+    };
+    for (model, masks) in [(narrow, 0), (in_fp32, 10 * config.layers)] {
+        let before = ["downloaded", "masks"].map(&counter);
+        let answers = generate_all(&model, &prompts(), &options, &mut |_, _| true).unwrap();
+        assert_eq!(answers.concat().len(), 30);
+        assert_eq!(
+            [counter("downloaded") - before[0], counter("masks") - before[1]],
+            [8 * 30, masks]
+        );
+    }
+}
+
+#[test]
+fn a_gpu_in_bf16_takes_the_tokens_that_the_cpu_finds_likeliest() {
+    with_gpus(1, || {
+        for family in &FAMILIES[..3] {
+            // With one block, keys that were shifted equal those of a text without the dropped tokens.
+            for (layers, max_tokens) in [(3, 15), (1, 40)] {
+                let config = ModelConfig {
+                    layers,
+                    ..model(*family, SHORT)
+                };
+                let source = FrozenModel::of_values(&config, in_bf16(&config));
+                let here = Model::in_place(&config, &source, SHORT.dim).unwrap();
+                let there = Model::in_bf16(&config, &source, SHORT.dim, Device::Cuda(0)).unwrap();
+                // The first text ends early, so that the others go on without it.
+                let mut count = 0;
+                let mut goes_on = |text, _| text > 0 || std::mem::replace(&mut count, 1) == 0;
+                let answers =
+                    generate_all(&there, &prompts(), &GenerateOptions::greedy(max_tokens), &mut goes_on).unwrap();
+                assert_eq!(
+                    Vec::from_iter(answers.iter().map(Vec::len)),
+                    [2, max_tokens, max_tokens]
+                );
+                for (Prompt { mut tokens, .. }, answer) in prompts().into_iter().zip(answers) {
+                    for token in answer {
+                        if tokens.len() > SHORT.dim {
+                            tokens.drain(4..18);
+                        }
+                        let read = prefill(&here, &tokens, Precision::Fp32, 1).unwrap();
+                        let scores = read.scores(tokens.len() - 1..tokens.len()).concat();
+                        let below_top = scores.iter().copied().fold(f32::MIN, f32::max) - scores[token as usize];
+                        assert!(
+                            below_top < 0.1,
+                            "{family:?}, {layers} blocks, token {}: {below_top}",
+                            tokens.len()
+                        );
+                        tokens.push(token);
+                    }
+                }
+            }
+        }
+    });
 }
 
 #[test]

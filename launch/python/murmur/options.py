@@ -29,6 +29,7 @@ class Common(TypedDict, total=False):
 
 class _Compute(Common, total=False):
     device: Word
+    plain_kernels: bool | str | None
     threads: Integer | Word
 
 

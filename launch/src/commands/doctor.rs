@@ -37,7 +37,7 @@ use tokio::time::timeout;
 use trainer::config::{ModelConfig, TrainingConfig};
 
 use self::check::{Check, State};
-use self::device::{check_device, check_gpu, check_sandbox, is_wsl};
+use self::device::{check_device, check_gpu, check_kernels, check_sandbox, is_wsl};
 pub(super) use self::owner::check_validator;
 use self::report::Report;
 use self::rounds::{Rounds, precisions};
@@ -130,6 +130,9 @@ pub fn run(args: &DoctorArgs) -> Result<()> {
         add(check);
     }
     if can_compute {
+        check_kernels(device, args.compute.plain_kernels == Some(true))
+            .into_iter()
+            .for_each(&mut add);
         add(check_sandbox(device, !is_shared));
     }
     add(check_memory(is_wsl()));

@@ -34,7 +34,7 @@ pub struct GenerateArgs {
     #[arg(required_unless_present_any = ["ids", "prompts"])]
     pub prompt: Option<String>,
     /// Continue each line of this file, or of standard input for `-`, many at once. In a .jsonl file, each line is a JSON string or {"prompt": …}.
-    /// A prompt gets the answer that it gets alone; each repetition of it takes the next seed.
+    /// A prompt gets the answer that it gets alone, on a GPU up to rounding; each repetition of it takes the next seed.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["prompt", "ids", "prove"])]
     pub prompts: Option<PathBuf>,
     #[command(flatten)]
@@ -94,14 +94,17 @@ impl GenerateArgs {
     }
 
     /// Returns the model for prompts of up to `longest` tokens, and the device on which it should generate.
-    fn fitted(&self, any: AnyModel, longest: usize, device: Device) -> (AnyModel, Device) {
+    fn fitted(&self, any: AnyModel, longest: usize, device: Device) -> Result<(AnyModel, Device)> {
         let length = longest.saturating_add(self.max_tokens);
         let any = match self.prove {
             Some(_) => any.in_one_pass(length.saturating_sub(1), "--prove"),
             None => any.within_learned_context(),
         };
-        let device = device_for_generating(any.layout().total, device, &self.compute.device);
-        (any.for_tokens(length), device)
+        let device = match self.prove.is_none() && any.generates_in_bf16(device)? {
+            true => device,
+            false => device_for_generating(any.layout().total, device, &self.compute.device),
+        };
+        Ok((any.for_tokens(length), device))
     }
 }
 
@@ -164,7 +167,7 @@ fn generate_one(args: &GenerateArgs, device: Device, echo: &mut Option<&str>, ha
     let any = AnyModel::unread(&args.source)?;
     let format = args.format(&any.loaded.vocabulary)?;
     let tokens = format.tokens(&any.loaded.vocabulary, args.prompt.as_deref())?;
-    let (any, device) = args.fitted(any, tokens.len(), device);
+    let (any, device) = args.fitted(any, tokens.len(), device)?;
     let speaker = Speaker::of(any, device)?;
     format.echo(echo);
     let show = format.show(&speaker.vocabulary, &tokens, has_printed);
@@ -189,7 +192,7 @@ fn generate_proven(
     let identity = any.loaded.identity();
     let format = args.format(&any.loaded.vocabulary)?;
     let tokens = format.tokens(&any.loaded.vocabulary, args.prompt.as_deref())?;
-    let (AnyModel { loaded, .. }, device) = args.fitted(any, tokens.len(), device);
+    let (AnyModel { loaded, .. }, device) = args.fitted(any, tokens.len(), device)?;
     let mut model = loaded.writer(device)?;
     format.echo(echo);
     let mut show = format.show(&loaded.vocabulary, &tokens, has_printed);
@@ -225,7 +228,7 @@ fn generate_many(args: &GenerateArgs, lines: &[Line], device: Device, can_repeat
     let longest = prompts
         .iter()
         .fold(0, |longest, prompt| prompt.tokens.len().max(longest));
-    let (any, device) = args.fitted(any, longest, device);
+    let (any, device) = args.fitted(any, longest, device)?;
     let Speaker {
         vocabulary,
         model,
@@ -305,7 +308,7 @@ impl Speaker {
     }
 
     pub(super) fn of(any: AnyModel, device: Device) -> Result<Self> {
-        let (mut model, loaded) = any.into_model(device)?;
+        let (mut model, loaded) = any.into_generator(device)?;
         model.exclude(loaded.vocabulary.ids_without_text(loaded.config.vocab_size));
         Ok(Self {
             model,

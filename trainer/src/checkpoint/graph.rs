@@ -22,9 +22,9 @@ use tch::Tensor;
 use super::safetensors::ExportError;
 use super::tensors::{ImportError, open_weights, read_error, unexpected};
 use super::{Dtype, check_finite, file_error, for_each_piece, write_beside};
-use crate::cpu::host_vec;
 use crate::graph::{Adapters, Graph, GraphError, MAX_JSON};
 use crate::model::{Entry, Layout};
+use crate::transfer::host_vec;
 
 const GRAPH: &str = "graph.json";
 const SAVED: &str = "model.safetensors";

@@ -14,7 +14,7 @@ use libloading::Library;
 use tch::{Device, Kind, Tensor};
 
 use super::{Collective, CollectiveError};
-use crate::cpu::host_vec;
+use crate::transfer::host_vec;
 
 /// The number of values in the test sum.
 const TEST_VALUES: i64 = 1 << 16;

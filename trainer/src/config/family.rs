@@ -29,8 +29,7 @@ pub(crate) struct Facts {
     pub has_gate: bool,
     /// Whether every norm and every matrix of the blocks has a bias. The norms are LayerNorms then.
     pub has_biases_everywhere: bool,
-    /// Whether `gradient/cpu.rs` has a backward pass for all parameters of the family.
-    has_cpu_backward: bool,
+    has_own_pass: bool,
     /// Its classes in transformers, each with its `model_type`. Exports use the first.
     pub classes: &'static [(&'static str, &'static str)],
     /// Whether its files use GPT-2's names and keys, and store q, k and v as one transposed matrix. Otherwise they are as Llama's.
@@ -53,7 +52,7 @@ const LLAMA: Facts = Facts {
     has_qk_norm: false,
     has_gate: true,
     has_biases_everywhere: false,
-    has_cpu_backward: true,
+    has_own_pass: true,
     classes: &[("LlamaForCausalLM", "llama"), ("MistralForCausalLM", "mistral")],
     has_gpt2_files: false,
     prefix: "model.",
@@ -66,7 +65,6 @@ const LLAMA: Facts = Facts {
 
 const QWEN2: Facts = Facts {
     has_qkv_bias: true,
-    has_cpu_backward: false,
     classes: &[("Qwen2ForCausalLM", "qwen2")],
     gguf_name: "qwen2",
     pairs_rows_in_gguf: false,
@@ -89,7 +87,7 @@ const GPT2: Facts = Facts {
     has_qk_norm: false,
     has_gate: false,
     has_biases_everywhere: true,
-    has_cpu_backward: false,
+    has_own_pass: false,
     classes: &[("GPT2LMHeadModel", "gpt2")],
     has_gpt2_files: true,
     prefix: "transformer.",
@@ -118,9 +116,9 @@ impl Family {
         self.facts().has_rope
     }
 
-    /// Returns whether `gradient/cpu.rs` can train the family. It has no gradient for biases, which frozen ones do not need.
-    pub(crate) fn has_cpu_backward(self, is_frozen: bool) -> bool {
-        self.facts().has_cpu_backward || (is_frozen && self == Self::Qwen2)
+    /// Returns whether the hand-written passes of `decoder.rs` take the family.
+    pub(crate) fn has_own_pass(self) -> bool {
+        self.facts().has_own_pass
     }
 
     /// Returns whether transformers 5 splits words by Qwen's rules for this family, whatever its `tokenizer.json` says.

@@ -8,13 +8,12 @@
 
 use std::ffi::c_void;
 use std::marker::PhantomData;
+use std::ptr::NonNull;
 use std::sync::LazyLock;
 
-use tch::kind::Element;
 use tch::{Device, Kind, TchError, Tensor};
 
 use super::lacks_avx512_by_request;
-use crate::placement::arena_zeros;
 
 /// An array in host memory that both libtorch and plain Rust use.
 ///
@@ -31,15 +30,6 @@ impl<N: Number> Buffer<N> {
     pub(crate) fn new(len: usize) -> Result<Self, TchError> {
         Ok(Self {
             tensor: Tensor::f_zeros([len as i64], (N::KIND, Device::Cpu))?,
-            len,
-            number: PhantomData,
-        })
-    }
-
-    /// Allocates `len` zeros in the host arena, which suits arrays of a model's size.
-    pub(crate) fn in_arena(len: usize) -> Result<Self, TchError> {
-        Ok(Self {
-            tensor: arena_zeros(len, N::KIND)?,
             len,
             number: PhantomData,
         })
@@ -68,10 +58,6 @@ impl<N: Number> Buffer<N> {
         }
         // SAFETY: as in `slice`; `&mut self` excludes any other slice.
         unsafe { std::slice::from_raw_parts_mut(self.tensor.data_ptr().cast::<N>(), self.len) }
-    }
-
-    pub(crate) fn tensor(&self) -> &Tensor {
-        &self.tensor
     }
 
     /// Returns the first elements as a tensor of `shape` that shares the memory.
@@ -162,39 +148,28 @@ pub(crate) fn host_slice_mut(tensor: &mut Tensor) -> Option<&mut [f32]> {
     Some(unsafe { std::slice::from_raw_parts_mut(tensor.data_ptr().cast::<f32>(), tensor.numel()) })
 }
 
-/// Copies the elements of a tensor on any device into a vector of `f32`.
-pub(crate) fn host_vec(tensor: &Tensor) -> Vec<f32> {
-    if let Some(values) = host_slice(tensor) {
-        return values.to_vec();
-    }
-    let mut values = vec![0.0; tensor.numel()];
-    // This panics if libtorch fails, as its operators do.
-    download(tensor, &mut values).unwrap_or_else(|error| panic!("{error:?}"));
-    values
+/// Returns the start of a dense tensor of `N` in main memory.
+fn start_of<N: Number>(tensor: &Tensor) -> *mut N {
+    assert!(tensor.device() == Device::Cpu && tensor.kind() == N::KIND && tensor.is_contiguous());
+    NonNull::new(tensor.data_ptr().cast())
+        .unwrap_or(NonNull::dangling())
+        .as_ptr()
 }
 
-/// Copies the elements of a tensor on any device into `values`, without another copy in main memory.
-///
-/// # Errors
-/// The lengths differ, or the device failed.
-pub(crate) fn download<T: Element>(tensor: &Tensor, values: &mut [T]) -> Result<(), TchError> {
-    let (data, len) = (values.as_mut_ptr().cast_const().cast(), values.len() as i64);
-    // SAFETY: the tensor covers exactly `values`, which is borrowed for writing. It ends with this function, and a
-    // blocking copy is complete when it returns.
-    let host = unsafe { Tensor::f_from_blob(data, &[len], &[1], T::KIND, Device::Cpu) }?;
-    host.f_view(tensor.size().as_slice())?.f_copy_(&tensor.f_detach()?)
+/// Returns the elements of a dense tensor of `N` in main memory. It panics for any other tensor.
+pub(crate) fn elements<N: Number>(tensor: &Tensor) -> &[N] {
+    // SAFETY: as in `host_slice`; `N` has the size and alignment of its kind.
+    unsafe { std::slice::from_raw_parts(start_of(tensor), tensor.numel()) }
 }
 
-/// Copies `values` into a flat tensor on any device, without another copy in main memory.
+/// Returns [`elements`] for writing. The tensor may be a view.
 ///
-/// # Errors
-/// The lengths differ, or the device failed.
-pub(crate) fn upload(values: &[f32], tensor: &Tensor) -> Result<(), TchError> {
-    let (data, len) = (values.as_ptr().cast(), values.len() as i64);
-    // SAFETY: the tensor covers exactly `values`, and is only read. It ends with this function, and a blocking copy
-    // has read its source when it returns.
-    let host = unsafe { Tensor::f_from_blob(data, &[len], &[1], Kind::Float, Device::Cpu) }?;
-    tensor.f_detach()?.f_copy_(&host)
+/// # Safety
+/// Nothing else may read or write this memory while the slice exists.
+#[allow(clippy::mut_from_ref)] // a tensor is a shared handle
+pub(crate) unsafe fn elements_mut<N: Number>(tensor: &Tensor) -> &mut [N] {
+    // SAFETY: valid as in `elements`, and unique by the caller's guarantee.
+    unsafe { std::slice::from_raw_parts_mut(start_of(tensor), tensor.numel()) }
 }
 
 unsafe extern "C" {

@@ -1,7 +1,6 @@
-// Functions of libtorch that its Rust library, tch, does not offer: oneDNN's matrix product inside libtorch, the fused
-// AdamW, the switch for TF32, loading libtorch's CUDA part, streams, and allocators.
+// Functions of libtorch that its Rust library, tch, does not offer: oneDNN's matrix product inside libtorch, the
+// switch for TF32, loading libtorch's CUDA part, streams, and allocators.
 #include <ATen/Context.h>
-#include <ATen/ops/_fused_adamw.h>
 #include <ATen/ops/from_blob.h>
 #include <ATen/ops/ones.h>
 #include <c10/core/CPUAllocator.h>
@@ -42,20 +41,6 @@ extern "C" bool murmur_has_onednn() noexcept {
 extern "C" bool murmur_onednn_matmul(const at::Tensor* a, const at::Tensor* b, const at::Tensor* out, float beta) noexcept {
   try {
     at::native::mkldnn_matmul(*a, *b, *out, beta, 1.0f);
-    return true;
-  } catch (...) {
-    return false;
-  }
-}
-
-// Runs one step of AdamW in one pass over memory. `step` and `divisor` are fp32 scalars on the same device: the number
-// of steps including this one, and a number by which the gradient is divided in place. Returns false and changes
-// nothing if there is no such kernel.
-extern "C" bool murmur_fused_adamw(const at::Tensor* params, const at::Tensor* gradient, const at::Tensor* mean, const at::Tensor* square,
-                                   const at::Tensor* step, const at::Tensor* divisor, double lr, double beta1, double beta2, double decay,
-                                   double eps) noexcept {
-  try {
-    at::_fused_adamw_({*params}, {*gradient}, {*mean}, {*square}, {}, {*step}, lr, beta1, beta2, decay, eps, false, false, *divisor, {});
     return true;
   } catch (...) {
     return false;

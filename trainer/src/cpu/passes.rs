@@ -12,7 +12,7 @@
 //! **SwiGLU** (arXiv 2002.05202): `out = silu(gate) * up` with `silu(g) = g / (1 + e^-g)`. Each row of `gate_up`
 //! `[rows, 2 ffn]` holds gate, then up; `out` is `[rows, ffn]`.
 //!
-//! **Smaller passes** convert between precisions, look up rows of the embedding, and compute sums for softmax.
+//! **Smaller passes** convert to fp32, add to rows of the embedding, and compute the cross-entropy and sums for softmax.
 
 use super::{LANES, Number, exp, fold, lane_sum, rows_per_job, run, vectorised};
 
@@ -295,14 +295,6 @@ pub(crate) fn swiglu_backward<N: Number>(gate_up: &mut [N], ffn: usize, out: &mu
 }
 
 vectorised! {
-    fn narrow_part<N>(from: &[f32], to: &mut [N]) {
-        for (to, &from) in to.iter_mut().zip(from) {
-            *to = N::narrow(from);
-        }
-    }
-}
-
-vectorised! {
     fn widen_part<N>(from: &[N], to: &mut [f32], add: bool) {
         if add {
             for (to, from) in to.iter_mut().zip(from) {
@@ -316,30 +308,11 @@ vectorised! {
     }
 }
 
-/// Converts `from` to the type of `to`, with rounding.
-pub(crate) fn narrow<N: Number>(from: &[f32], to: &mut [N]) {
-    let part = rows_per_job(from.len(), 1);
-    let jobs = from.chunks(part).zip(to.chunks_mut(part));
-    run(jobs.map(|(from, to)| move || narrow_part(from, to)).collect());
-}
-
 /// Converts `from` to `f32` and writes it to `to`, or adds it if `add`.
 pub(crate) fn widen<N: Number>(from: &[N], to: &mut [f32], add: bool) {
     let part = rows_per_job(from.len(), 1);
     let jobs = from.chunks(part).zip(to.chunks_mut(part));
     run(jobs.map(|(from, to)| move || widen_part(from, to, add)).collect());
-}
-
-pub(crate) fn zero(to: &mut [f32]) {
-    let part = rows_per_job(to.len(), 1);
-    run(to.chunks_mut(part).map(|to| move || to.fill(0.0)).collect());
-}
-
-/// Copies row `tokens[i]` of `table` `[vocab, dim]` to row i of `to`.
-pub(crate) fn gather(table: &[f32], tokens: &[i64], to: &mut [f32], dim: usize) {
-    for (to, &token) in to.chunks_exact_mut(dim).zip(tokens) {
-        to.copy_from_slice(&table[token as usize * dim..][..dim]);
-    }
 }
 
 /// Adds row i of `from` to row `tokens[i]` of `table` `[vocab, dim]`, in order.
@@ -351,22 +324,37 @@ pub(crate) fn scatter_add(from: &[f32], tokens: &[i64], table: &mut [f32], dim: 
     }
 }
 
-/// Moves the ascending `rows` of `matrix` to its start.
-pub(crate) fn keep_rows<N: Number>(matrix: &mut [N], rows: &[usize], width: usize) {
-    for (to, &from) in rows.iter().enumerate().filter(|(to, from)| to != *from) {
-        matrix.copy_within(from * width..(from + 1) * width, to * width);
+vectorised! {
+    /// Turns logits into `scale` times the gradient of their cross-entropy. Writes each row's cross-entropy to `loss`.
+    fn cross_entropy_rows<N>(logits: &mut [N], vocab: usize, targets: &[i64], scale: f32, loss: &mut [f32]) {
+        for ((row, &target), loss) in logits.chunks_exact_mut(vocab).zip(targets).zip(loss) {
+            if target < 0 {
+                row.fill(N::narrow(0.0));
+                *loss = 0.0;
+                continue;
+            }
+            let top = largest(row);
+            let lse = top + ln(exp_sum(row, top, 1.0));
+            let target = target as usize;
+            let hit = row[target].wide();
+            *loss = lse - hit;
+            for x in row.iter_mut() {
+                *x = N::narrow(exp(x.wide() - lse) * scale);
+            }
+            row[target] = N::narrow((exp(hit - lse) - 1.0) * scale);
+        }
     }
 }
 
-/// Reverses [`keep_rows`], and sets all other rows to zero.
-pub(crate) fn spread_rows<N: Number>(matrix: &mut [N], rows: &[usize], width: usize) {
-    let mut end = matrix.len();
-    for (from, &to) in rows.iter().enumerate().rev() {
-        matrix.copy_within(from * width..(from + 1) * width, to * width);
-        matrix[(to + 1) * width..end].fill(N::default());
-        end = to * width;
-    }
-    matrix[..end].fill(N::default());
+/// Turns logits `[rows, vocab]` into `scale` times the gradient of their cross-entropy against `targets`, in place.
+/// Writes each row's cross-entropy in nats to `loss` `[rows]`.
+pub(crate) fn cross_entropy<N: Number>(logits: &mut [N], vocab: usize, targets: &[i64], scale: f32, loss: &mut [f32]) {
+    let per = rows_per_job(targets.len(), vocab);
+    let rows = logits.chunks_mut(per * vocab).zip(targets.chunks(per));
+    let jobs = rows.zip(loss.chunks_mut(per));
+    run(jobs
+        .map(|((logits, targets), loss)| move || cross_entropy_rows(logits, vocab, targets, scale, loss))
+        .collect());
 }
 
 /// Returns the largest value, ignoring NaN.

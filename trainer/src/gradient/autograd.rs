@@ -5,7 +5,7 @@
 //! mantissa; all else is as in fp32.
 //!
 //! The autograd graph ends at the last hidden states. The logits are computed for some rows at a time and replaced by
-//! their own gradient, as in [`super::cpu`]. With a vocabulary of tens of thousands they are by far the largest tensor,
+//! their own gradient, as in `decoder/head.rs`. With a vocabulary of tens of thousands they are by far the largest tensor,
 //! and a graph would hold them three times. Only the rows that predict a learned token get logits.
 //!
 //! Shapes: `tokens` `[batch, seq + 1]`, `hidden` `[rows, dim]`, `head` `[vocab, dim]`, `logits` `[rows, vocab]`.
@@ -236,8 +236,8 @@ fn softmax_loss(logits: Tensor, targets: &Tensor) -> Result<(Tensor, Tensor), Tc
 mod tests {
     use super::*;
     use crate::config::{Family, ModelConfig};
-    use crate::cpu::host_vec;
     use crate::model::{init_flat, token_tensor};
+    use crate::transfer::host_vec;
 
     fn model(family: Family, tied_embeddings: bool) -> Model {
         let config = ModelConfig {

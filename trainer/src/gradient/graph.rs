@@ -81,7 +81,7 @@ impl OfGraph {
                 false => Tensor::f_zeros(shape, (Kind::Float, model.device()))?,
             })?;
         }
-        self.sums = sums.with_weights(&self.gradient, model.layout())?;
+        self.sums = sums.with_weights(&self.gradient, model.layout(), &[])?.0;
         loss.f_double_value(&[])
     }
 

@@ -93,7 +93,7 @@ fn of_text(model: &Model, batch: &[Vec<u32>], count: f64) -> (f64, Tensor, Vec<f
     let mut gradients = Tensor::run_backward(&[&loss], &[&flat, &x], false, false);
     let mut sums = InputSums::new(model.config().dim, Device::Cpu).unwrap();
     sums.add(&gradients[1]).unwrap();
-    let sums = sums.with_weights(&gradients[0], model.layout()).unwrap().inputs;
+    let sums = sums.with_weights(&gradients[0], model.layout(), &[]).unwrap().0.inputs;
     let loss = loss.double_value(&[]);
     (loss, gradients.swap_remove(0), sums)
 }

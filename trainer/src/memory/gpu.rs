@@ -7,10 +7,11 @@
 
 use super::{MemoryEstimate, frozen_bytes, packed_bytes, streamed_rows};
 use crate::config::{ModelConfig, OptimizerKind, TrainingConfig};
+use crate::decoder::Training;
 use crate::device::attends_in_fp32;
-use crate::gradient::LOGITS_ON_GPU;
+use crate::gradient::{LOGITS_ON_GPU, own_pass};
 use crate::model::{Layout, adapted_matrices};
-use crate::optimizer::{SGD_PIECE, muon_bytes_on_gpu};
+use crate::optimizer::muon_bytes_on_gpu;
 use crate::packed::AT_ONCE_ON_GPU;
 use crate::placement::{Frozen, Placement};
 
@@ -34,7 +35,6 @@ pub fn on_gpu(model: &ModelConfig, training: &TrainingConfig, placement: &Placem
     };
     let optimizer = u128::from(match training.optimizer.kind {
         OptimizerKind::Muon => muon_bytes_on_gpu(&layout, training.precision, placement),
-        OptimizerKind::Sgd if !placement.is_streamed() => 3 * 4 * layout.total.min(SGD_PIECE) as u64,
         _ => 0,
     });
     let whole = MemoryEstimate::of_training(model, training);
@@ -52,10 +52,11 @@ pub fn on_gpu(model: &ModelConfig, training: &TrainingConfig, placement: &Placem
     let rope = u128::from(model.family.has_rope()) * 4 * (model.max_seq_len * model.head_dim()) as u128;
     // Any run may get conversations. Their attention mask is made from one byte for each pair of positions.
     let mask = rows * training.seq_len as u128 * (1 + if step.attends_in_fp32 { 4 } else { step.width });
-    u64::try_from(rope + lasting + (pass + mask).max(optimizer)).unwrap_or(u64::MAX)
+    let pass = own_pass(model, training, placement).map_or(pass + mask, |plan| Training::bytes(&plan));
+    u64::try_from(rope + lasting + pass.max(optimizer)).unwrap_or(u64::MAX)
 }
 
-/// The forward and backward pass of one micro-batch. All functions return bytes, unless they say otherwise.
+/// The forward and backward pass of one micro-batch by autograd. All functions return bytes, unless they say otherwise.
 struct Step<'a> {
     model: &'a ModelConfig,
     /// Number of tokens.

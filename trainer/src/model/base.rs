@@ -8,16 +8,18 @@ use super::layout::Layout;
 use super::source::FrozenModel;
 use super::weight::Weight;
 use crate::config::{LoraConfig, ModelConfig};
-use crate::cpu::{host_slice, upload};
 use crate::encoding::Encoding;
 use crate::packed::{AT_ONCE_ON_GPU, Packed};
 use crate::placement::{Frozen, Placement};
+use crate::transfer::upload;
 
 type Result<T> = std::result::Result<T, TchError>;
 
 /// All ranges are those of [`Layout::new`].
 pub(super) struct Base {
     pub lora: Option<LoraConfig>,
+    /// The type of the blocks' matrices, if they are held as numbers.
+    pub kind: Kind,
     /// The pieces that the forward pass uses.
     pub pieces: Vec<Range<usize>>,
     /// The ranges that are held as numbers. The first has the norms and biases, in fp32.
@@ -64,6 +66,7 @@ impl Base {
             .map(|(range, kind)| Ok((range.clone(), placement.zeros(range.len(), kind)?)));
         Ok(Self {
             lora,
+            kind,
             pieces,
             expanded: expanded.collect::<Result<_>>()?,
             stored: Vec::new(),
@@ -113,12 +116,6 @@ impl Base {
     fn numbers(&self, range: &Range<usize>) -> Option<Tensor> {
         let (held, values) = self.expanded.iter().find(|(held, _)| held.contains(&range.start))?;
         Some(values.narrow(0, (range.start - held.start) as i64, range.len() as i64))
-    }
-
-    /// Returns norms or biases, if they are in main memory.
-    pub fn host_vector(&self, range: Range<usize>) -> Option<&[f32]> {
-        let (held, values) = &self.expanded[0];
-        Some(&host_slice(values)?[range.start - held.start..range.end - held.start])
     }
 
     /// Returns one tensor or several neighbours. Reads them into main memory if they are only in the files.

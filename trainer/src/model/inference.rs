@@ -8,6 +8,8 @@
 //! | `cpu.rs` | a decoder on a CPU, in fp32 | Murmur's kernels, on the weights as they are stored |
 //! | `operators.rs` | a decoder on a GPU, or in bf16 | the blocks of `model.rs`, which autograd trains |
 //! | `graph.rs` | a captured graph | its interpreter |
+//!
+//! `decoder/infer.rs` has a fourth, which only generates: for a decoder in bf16 on a GPU.
 
 use tch::{Device, Kind, TchError};
 
@@ -21,7 +23,7 @@ mod pass;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use pass::{Batch, Pass};
+pub(crate) use pass::{Batch, Pass, log_probabilities_by};
 
 impl Model {
     /// Returns the inference pass for the present parameters.

@@ -26,6 +26,20 @@ impl KvCache {
         }
     }
 
+    /// Returns a cache over the keys and values of each block, `[texts, kv_heads, slots, hd]` each, which has no spare slot.
+    pub fn of(blocks: Vec<[Tensor; 2]>) -> Self {
+        let size = blocks.first().map_or(vec![0; 4], |[keys, _]| keys.size());
+        let block = |tensors| BlockCache {
+            slots: size[2],
+            tensors: Some(tensors),
+        };
+        Self {
+            texts: size[0] as usize,
+            slots: size[2] as usize,
+            blocks: blocks.into_iter().map(block).collect(),
+        }
+    }
+
     /// Copies the first `len` slots of the first text to the other ones of the first `texts`.
     pub fn share_start(&self, texts: usize, len: usize) -> Result<(), TchError> {
         for all in self.blocks.iter().filter_map(|block| block.tensors.as_ref()).flatten() {

@@ -12,79 +12,14 @@ use std::collections::BTreeMap;
 
 use tch::{Device, Kind, TchError, Tensor};
 
-use super::newton_schulz::{
-    GAIN, THIN, operations, orthogonalise, orthogonalise_from_host, orthogonalise_in_tiles, room_in_tiles,
-};
-use super::norm::norm_of;
 use crate::config::{OptimizerConfig, Precision};
-use crate::cpu::tiles::{Shape, Vectors};
-use crate::cpu::{Bf16, Buffer, Number, host_slice, host_slice_mut, run, vectorised};
+use crate::kernels::{Kernels, MuonBatch as Batch, MuonStep, Stack, newton_schulz_operations as operations, norm_of};
 use crate::model::Layout;
 use crate::placement::Placement;
 
 /// Most elements in a batch of several matrices. A GPU needs larger batches to keep its cores busy.
 const BATCH_ON_HOST: i64 = 1 << 20;
 const BATCH_ON_GPU: i64 = 1 << 25;
-
-/// Elements in one job of a pass over a matrix.
-const PART: usize = 1 << 14;
-
-/// Matrices of one shape that are orthogonalised together. `short` and `long` are their sides.
-struct Batch {
-    short: i64,
-    long: i64,
-    stacks: Vec<Stack>,
-}
-
-impl Batch {
-    fn matrices(&self) -> i64 {
-        self.stacks.iter().map(|stack| stack.shape[0]).sum()
-    }
-
-    /// Returns the factor on an orthogonalised update.
-    fn factor(&self, lr: f64) -> f64 {
-        -lr * 0.2 * (self.long as f64).sqrt()
-    }
-}
-
-/// The same matrix, such as `q_proj`, of consecutive blocks.
-struct Stack {
-    /// Index of the first element among the matrices of all blocks.
-    offset: i64,
-    /// `[blocks, rows, columns]`
-    shape: [i64; 3],
-    block_len: i64,
-}
-
-impl Stack {
-    /// Returns the stack as a view of a flat tensor in which the blocks' matrices begin at index `start`.
-    fn view(&self, flat: &Tensor, start: i64) -> Tensor {
-        flat.as_strided(self.shape, [self.block_len, self.shape[2], 1], start + self.offset)
-    }
-
-    fn shape(&self) -> Shape {
-        let [matrices, rows, columns] = self.shape.map(|size| size as usize);
-        Shape {
-            matrices,
-            rows,
-            columns,
-        }
-    }
-
-    fn len(&self) -> usize {
-        self.shape.iter().product::<i64>() as usize
-    }
-
-    /// Sets the stack's part of the blocks' `params` to `keep * params + factor * update`.
-    fn apply<N: Number>(&self, params: &mut [f32], keep: f32, update: &[N], factor: f64) {
-        let blocks = params[self.offset as usize..].chunks_mut(self.block_len as usize);
-        let matrices = update.chunks((self.shape[1] * self.shape[2]) as usize).zip(blocks);
-        let parts = matrices.flat_map(|(update, params)| update.chunks(PART).zip(params.chunks_mut(PART)));
-        run(parts
-            .map(|(update, params)| move || decay_and_add(params, keep, update, factor as f32))
-            .collect());
-    }
-}
 
 /// Momentum of the blocks' matrices, and their batches.
 pub(super) struct Muon {
@@ -99,8 +34,6 @@ pub(super) struct Muon {
     kind: Kind,
     /// The device of the iteration. For a streamed model, the rest of the step happens on the host.
     device: Device,
-    /// The instructions for Murmur's own products, if the iteration runs in fp32 on a CPU that has them.
-    vectors: Option<Vectors>,
     start: i64,
 }
 
@@ -111,8 +44,6 @@ impl Muon {
         kind: Kind,
         placement: &Placement,
     ) -> Result<Self, TchError> {
-        let device = placement.devices()[0];
-        let is_fp32_on_cpu = device == Device::Cpu && kind == Kind::Float;
         Ok(Self {
             momentum: config.momentum,
             weight_decay: config.weight_decay,
@@ -120,142 +51,35 @@ impl Muon {
             is_relative: false,
             batches: batches(layout, most_elements(placement)),
             kind,
-            device,
-            vectors: Vectors::available().first().copied().filter(|_| is_fp32_on_cpu),
+            device: placement.device(),
             start: layout.matrices.start as i64,
         })
     }
 
-    /// Runs one step on the blocks' matrices. `params` and `gradient` are flat, `[total]`, and `params` owns its memory.
-    pub(super) fn step(&mut self, params: &mut Tensor, gradient: &Tensor, scale: f64, lr: f64) -> Result<(), TchError> {
-        if std::mem::take(&mut self.is_relative) {
-            let norm = norm_of(&gradient.f_narrow(0, self.start, self.mean.numel() as i64)?);
-            let _ = self.mean.f_mul_scalar_(scale * norm)?;
-        }
-        let is_on_host = match self.kind {
-            Kind::BFloat16 => self.step_on_host::<Bf16>(params, gradient, scale, lr)?,
-            _ => self.step_on_host::<f32>(params, gradient, scale, lr)?,
-        };
-        let params = params.detach();
-        let in_fp32 = (Kind::Float, params.device());
-        for batch in self.batches.iter().filter(|batch| !is_on_host || batch.short < THIN) {
-            let counts: Vec<i64> = batch.stacks.iter().map(|stack| stack.shape[0]).collect();
-            let [_, rows, columns] = batch.stacks[0].shape;
-            let directions = Tensor::f_empty([batch.matrices(), rows, columns], in_fp32)?;
-            for (stack, part) in batch.stacks.iter().zip(directions.split_with_sizes(&counts, 0)) {
-                self.write_direction(stack, gradient, scale, &part)?;
-            }
-            let update = orthogonalise(moved(directions, self.device)?, self.kind)?;
-            let update = moved(update, params.device())?;
-            let factor = Tensor::f_full([1], batch.factor(lr) / GAIN, in_fp32)?;
-            for (stack, part) in batch.stacks.iter().zip(update.split_with_sizes(&counts, 0)) {
-                let mut matrices = stack.view(&params, self.start);
-                let _ = matrices
-                    .f_mul_scalar_(1.0 - lr * self.weight_decay)?
-                    .f_addcmul_(&part, &factor)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Moves a stack's mean towards `scale` times the gradient, and writes a multiple of Nesterov's direction to `out`.
-    /// The iteration removes that factor. The scale enters the weights of the sums, which saves a pass over the gradient.
-    fn write_direction(&self, stack: &Stack, gradient: &Tensor, scale: f64, out: &Tensor) -> Result<(), TchError> {
-        let fresh = (1.0 - self.momentum) * scale;
-        let (gradient, both) = (stack.view(gradient, self.start), self.momentum + fresh);
-        let share = fresh / both.max(f64::MIN_POSITIVE);
-        let mut mean = stack.view(&self.mean, 0).f_lerp_(&gradient, share)?;
-        if scale != 1.0 {
-            let _ = mean.f_mul_scalar_(both)?;
-        }
-        mean.f_lerp_scalar_out(out, &gradient, share).map(drop)
-    }
-
-    /// Updates all matrices whose sides are at least [`THIN`], and returns `true`. Does nothing and returns `false` unless
-    /// the tensors are dense fp32 in main memory. The iteration works with `N`.
-    ///
-    /// All stacks of a step share their buffers, because fresh pages are slow.
-    fn step_on_host<N: Number>(
+    /// Runs one step on the blocks' matrices. `params` and `gradient` are flat, `[total]`.
+    pub(super) fn step(
         &mut self,
-        params: &mut Tensor,
-        gradient: &Tensor,
+        kernels: &dyn Kernels,
+        flat: [&Tensor; 2],
         scale: f64,
         lr: f64,
-    ) -> Result<bool, TchError> {
-        let slices = (
-            host_slice_mut(params),
-            host_slice(gradient),
-            host_slice_mut(&mut self.mean),
-        );
-        let (Some(params), Some(gradient), Some(mean)) = slices else {
-            return Ok(false);
-        };
-        let matrices = self.start as usize..self.start as usize + mean.len();
-        let (params, gradient) = (&mut params[matrices.clone()], &gradient[matrices]);
-        let batches = self.batches.iter().filter(|batch| batch.short >= THIN);
-        let stacks = batches.flat_map(|batch| batch.stacks.iter().map(|stack| (stack, batch.factor(lr))));
-        let tiled = |stack: &Stack| self.vectors.map_or(0, |_| room_in_tiles(stack.shape()));
-        let most = |need: &dyn Fn(&Stack) -> usize| stacks.clone().map(|(stack, _)| need(stack)).max().unwrap_or(0);
-        let mut buffer = Buffer::<f32>::new(most(&|stack| tiled(stack) + stack.len()))?;
-        let mut untiled = Buffer::<N>::new(if self.vectors.is_some() {
-            0
-        } else {
-            2 * most(&Stack::len)
-        })?;
-        let (scale, momentum, keep) = (
-            scale as f32,
-            self.momentum as f32,
-            (1.0 - lr * self.weight_decay) as f32,
-        );
-        for (stack, factor) in stacks {
-            let (shape, first, apart) = (stack.shape(), stack.offset as usize, stack.block_len as usize);
-            let (room, rest) = buffer.slice_mut().split_at_mut(tiled(stack));
-            let (update, one) = (&mut rest[..stack.len()], shape.rows * shape.columns);
-            let mut jobs = Vec::new();
-            let blocks = gradient[first..].chunks(apart).zip(mean[first..].chunks_mut(apart));
-            for (update, (gradient, mean)) in update.chunks_mut(one).zip(blocks) {
-                let parts = update
-                    .chunks_mut(PART)
-                    .zip(gradient.chunks(PART).zip(mean.chunks_mut(PART)));
-                jobs.extend(
-                    parts.map(|(update, (gradient, mean))| move || nesterov(update, mean, gradient, scale, momentum)),
-                );
-            }
-            run(jobs);
-            if let Some(vectors) = self.vectors {
-                orthogonalise_in_tiles(update, shape, room, vectors);
-                stack.apply(params, keep, update, factor);
-            } else {
-                let update = orthogonalise_from_host(update, shape, &mut untiled, self.device)?;
-                stack.apply(params, keep, update, factor / GAIN);
-            }
+    ) -> Result<(), TchError> {
+        let [params, gradient] = &flat.map(|all| all.narrow(0, self.start, self.mean.numel() as i64));
+        if std::mem::take(&mut self.is_relative) {
+            let _ = self.mean.f_mul_scalar_(scale * norm_of(gradient)?)?;
         }
-        Ok(true)
-    }
-}
-
-/// Returns a tensor on `device`, and gives up the caller's handle, so that the memory can be freed early.
-fn moved(tensor: Tensor, device: Device) -> Result<Tensor, TchError> {
-    tensor.f_to_device(device)
-}
-
-vectorised! {
-    /// Moves the mean towards the gradient, and writes Nesterov's direction. The shortest slice sets the length.
-    fn nesterov(direction: &mut [f32], mean: &mut [f32], gradient: &[f32], scale: f32, momentum: f32) {
-        for ((direction, mean), gradient) in direction.iter_mut().zip(mean).zip(gradient) {
-            let fresh = gradient * scale * (1.0 - momentum);
-            *mean = momentum * *mean + fresh;
-            *direction = momentum * *mean + fresh;
-        }
-    }
-}
-
-vectorised! {
-    /// Sets `params` to `keep * params + factor * update`. The shorter slice sets the length.
-    fn decay_and_add<N>(params: &mut [f32], keep: f32, update: &[N], factor: f32) {
-        for (param, update) in params.iter_mut().zip(update) {
-            *param = keep * *param + factor * update.wide();
-        }
+        kernels.muon(&MuonStep {
+            batches: &self.batches,
+            params,
+            gradient,
+            mean: &self.mean,
+            scale,
+            momentum: self.momentum,
+            lr,
+            weight_decay: self.weight_decay,
+            kind: self.kind,
+            device: self.device,
+        })
     }
 }
 
@@ -369,9 +193,16 @@ fn batches(layout: &Layout, most: i64) -> Vec<Batch> {
 mod tests {
     use super::*;
     use crate::config::ModelConfig;
-    use crate::cpu::host_vec;
+    use crate::cpu::tiles::Vectors;
+    use crate::kernels::{COEFFICIENTS, Cpu, ITERATIONS};
     use crate::model::init_flat;
-    use crate::optimizer::newton_schulz::{COEFFICIENTS, ITERATIONS};
+    use crate::transfer::host_vec;
+
+    fn cpu(in_tiles: bool) -> Cpu {
+        let mut cpu = Cpu::new();
+        cpu.vectors = cpu.vectors.filter(|_| in_tiles);
+        cpu
+    }
 
     /// A matrix as rows in double precision.
     type Matrix = Vec<Vec<f64>>;
@@ -449,14 +280,18 @@ mod tests {
             (Kind::Float, 1e-5, 1, false),
             (Kind::BFloat16, 1e-3, 800, false),
         ] {
-            let mut params = Tensor::from_slice(&start);
+            let params = Tensor::from_slice(&start);
             let mut muon = Muon::new(&config, &layout, kind, &Device::Cpu.into()).unwrap();
             muon.batches = batches(&layout, most);
-            muon.vectors = muon.vectors.filter(|_| in_tiles);
             for gradient in &gradients {
                 // Twice the gradient with half the scale, so that the test covers the scale.
-                muon.step(&mut params, &(Tensor::from_slice(gradient) * 2.0), 0.5, 0.01)
-                    .unwrap();
+                muon.step(
+                    &cpu(in_tiles),
+                    [&params, &(Tensor::from_slice(gradient) * 2.0)],
+                    0.5,
+                    0.01,
+                )
+                .unwrap();
             }
             let found = host_vec(&params);
             for entry in layout
@@ -495,11 +330,10 @@ mod tests {
             };
             let (layout, config) = (Layout::new(&model), OptimizerConfig::default());
             let [tiled, plain] = [true, false].map(|has_vectors| {
-                let mut params = Tensor::from_slice(&init_flat(&model, 1));
+                let params = Tensor::from_slice(&init_flat(&model, 1));
                 let mut muon = Muon::new(&config, &layout, Kind::Float, &Device::Cpu.into()).unwrap();
-                muon.vectors = muon.vectors.filter(|_| has_vectors);
                 let gradient = params.flip([0]);
-                muon.step(&mut params, &gradient, 1.0, 0.01).unwrap();
+                muon.step(&cpu(has_vectors), [&params, &gradient], 1.0, 0.01).unwrap();
                 params
             });
             assert!(tiled.allclose(&plain, 0.0, 1e-5, false), "dim {dim}");

@@ -15,6 +15,8 @@ inline std::mutex books;
 
 struct Counters {
   size_t allocations = 0, kernels = 0, waits = 0;
+  // The calls of attention that have a mask.
+  size_t masks = 0;
   // The multiplications in products of two matrices, without those of attention.
   size_t multiplications = 0;
   // In bytes. `peak` is the most that tensors held on one GPU, and `traffic` is what kernels read and wrote.
@@ -40,7 +42,7 @@ inline void report() {
                            field("waits", counted.waits) + "," + field("peak", counted.peak) + "," +
                            field("traffic", counted.traffic) + "," + field("uploaded", counted.uploaded) + "," +
                            field("downloaded", counted.downloaded) + "," + field("multiplications", counted.multiplications) + "," +
-                           field("passes", counted.passes) + "}\n";
+                           field("passes", counted.passes) + "," + field("masks", counted.masks) + "}\n";
   // Counters only grow, so each line covers the one before.
   if (pwrite(file, line.data(), line.size(), 0) < 0) perror(path);
 }

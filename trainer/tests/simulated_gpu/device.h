@@ -40,6 +40,8 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
   Stream exchangeStream(Stream next) const override {
     return stream(next.device_index(), std::exchange(current_stream[next.device_index()], next.id()));
   }
+  // NOLINTNEXTLINE(performance-no-int-to-ptr): the handle of a stream is its number.
+  void* getStreamNativeHandle(const Stream of) const override { return reinterpret_cast<void*>(of.id()); }
   // Only autograd uses events, and Murmur runs it on one stream.
   void record(void**, const Stream&, DeviceIndex, c10::EventFlag) const override {}
   void block(void*, const Stream&) const override {}
@@ -54,6 +56,7 @@ struct Hooks final : at::CUDAHooksInterface {
   bool hasCUDA() const override { return USABLE > 0; }
   long versionCUDART() const override { return RUNTIME; }
   bool hasPrimaryContext(DeviceIndex) const override { return true; }
+  c10::Allocator* getPinnedMemoryAllocator() const override { return &pinned_allocator; }
   int getNumGPUs() const override { return USABLE; }
   DeviceIndex deviceCount() const override { return USABLE; }
   DeviceIndex getCurrentDevice() const override { return simulated::current_device; }

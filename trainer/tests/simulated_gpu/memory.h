@@ -43,9 +43,13 @@ struct Block {
   Access last_write, last_use;
 };
 
+// All device memory, by its address on the host.
+inline std::map<const char*, Block*> blocks;
+
 inline void release(void* context) {
   const std::unique_ptr<Block> block(static_cast<Block*>(context));
   const std::lock_guard lock(books);
+  blocks.erase(static_cast<const char*>(block->host.data()));
   usage[block->device].held -= block->bytes;
 }
 
@@ -65,7 +69,9 @@ inline c10::DataPtr adopt(c10::Storage host, int device) {
   void* address = other_side(host.mutable_data());
   // libtorch reuses memory that earlier kernels of this stream may still work on.
   const Access reuse = issue(device);
-  return {address, new Block{std::move(host), bytes, device, reuse, reuse}, release, Device(c10::kCUDA, device)};
+  auto* block = new Block{std::move(host), bytes, device, reuse, reuse};
+  blocks[static_cast<const char*>(block->host.data())] = block;
+  return {address, block, release, Device(c10::kCUDA, device)};
 }
 
 inline c10::Storage host_memory(size_t bytes) {
@@ -75,7 +81,8 @@ inline c10::Storage host_memory(size_t bytes) {
 struct Allocator final : c10::DeviceAllocator {
   c10::DataPtr allocate(size_t bytes) override {
     c10::Storage host = host_memory(bytes);
-    if (!DRY && bytes > 0) memset(host.mutable_data(), 0xff, bytes);  // NaN, until a kernel writes
+    // NaN, until a kernel writes. The rest of a huge tensor stays untouched, so that it costs no memory.
+    if (!DRY && bytes > 0) memset(host.mutable_data(), 0xff, std::min(bytes, size_t{1} << 26));
     return adopt(std::move(host), current_device);
   }
   bool initialized() override { return true; }
@@ -94,6 +101,19 @@ struct Allocator final : c10::DeviceAllocator {
 };
 inline Allocator allocator;
 
+// Pinned memory is ordinary memory that a copy recognises by its deleter.
+struct PinnedAllocator final : c10::Allocator {
+  static void release(void* data) { free(data); }
+  c10::DataPtr allocate(size_t bytes) override {
+    void* data = malloc(bytes);
+    return {data, data, release, c10::kCPU};
+  }
+  void copy_data(void* to, const void* from, size_t bytes) const override { default_copy_data(to, from, bytes); }
+};
+inline PinnedAllocator pinned_allocator;
+
+inline bool is_pinned(const Tensor& tensor) { return tensor.storage().data_ptr().get_deleter() == PinnedAllocator::release; }
+
 inline Block& block_of(const Tensor& tensor) { return *static_cast<Block*>(tensor.storage().data_ptr().get_context()); }
 
 inline Tensor shaped_like(const Tensor& model, c10::Storage storage, DispatchKey key) {
@@ -103,15 +123,20 @@ inline Tensor shaped_like(const Tensor& model, c10::Storage storage, DispatchKey
   return tensor;
 }
 
-// Returns a CPU tensor over the same memory, and notes that the current stream reads or writes it.
-inline Tensor open_up(const Tensor& tensor, bool writes, const std::string& op) {
-  Block& block = block_of(tensor);
-  const std::lock_guard lock(books);
+// Notes that the current stream reads or writes a block. The caller holds `books`.
+inline void note_use(Block& block, bool writes, const std::string& op) {
   const Access now = issue(block.device), before = writes ? block.last_use : block.last_write;
   const bool is_ordered = before.queue == now.queue || before.number <= queues[before.queue].finished;
   TORCH_CHECK(is_ordered, "simulated GPU: ", op, " on stream ", now.queue.second, " races with unfinished work of stream ", before.queue.second);
   block.last_use = now;
   if (writes) block.last_write = now;
+}
+
+// Returns a CPU tensor over the same memory, and notes its use.
+inline Tensor open_up(const Tensor& tensor, bool writes, const std::string& op) {
+  Block& block = block_of(tensor);
+  const std::lock_guard lock(books);
+  note_use(block, writes, op);
   counted.traffic += tensor.nbytes();
   return shaped_like(tensor, block.host, DispatchKey::CPU);
 }

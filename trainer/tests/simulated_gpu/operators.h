@@ -93,7 +93,7 @@ inline void run_operator(const c10::OperatorHandle& op, Stack* stack) {
     }
   }
   for (const auto& [tensor, host] : written) {
-    if (tensor.sizes() != host.sizes()) open_up(resize(tensor, host.sizes(), {}), true, name).copy_(host);
+    if (tensor.sizes() != host.sizes()) open_up(simulated::resize(tensor, host.sizes(), {}), true, name).copy_(host);
   }
   for (size_t i = 0; i < schema.returns().size(); i++) {
     if (schema.returns()[i].alias_info() != nullptr) {
@@ -121,7 +121,7 @@ inline Tensor& copy(Tensor& to, const Tensor& from, bool non_blocking) {
     std::unique_lock lock(books);
     (to.is_cuda() ? counted.uploaded : counted.downloaded) += to.nbytes();
     lock.unlock();
-    if (!non_blocking) wait_for((to.is_cuda() ? to : from).get_device(), false);
+    if (!non_blocking || !is_pinned(to.is_cuda() ? from : to)) wait_for((to.is_cuda() ? to : from).get_device(), false);
   } else {
     const std::lock_guard lock(books);
     counted.passes += from.nbytes() + to.nbytes();
@@ -144,6 +144,10 @@ inline Tensor empty(c10::IntArrayRef sizes, std::optional<at::ScalarType> kind, 
 // Chooses as libtorch does on CUDA between a fused kernel and plain products, which keep all scores for the backward pass.
 inline Tensor attention(const Tensor& q, const Tensor& k, const Tensor& v, const std::optional<Tensor>& given, double dropout, bool causal,
                         std::optional<double> scale, bool grouped) {
+  if (given) {
+    const std::lock_guard lock(books);
+    counted.masks++;
+  }
   // The kernels add the mask to the scores.
   std::optional<Tensor> mask = given;
   if (mask && mask->scalar_type() == at::kBool) mask = mask->to(q.scalar_type()).log();

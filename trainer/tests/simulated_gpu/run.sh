@@ -23,7 +23,10 @@ build() {
   local libtorch=(-L"$torch/lib" -ltorch_cpu -lc10 "-Wl,--disable-new-dtags,-rpath,$torch/lib")
   rm -rf "$folder.new"
   mkdir "$folder.new"
-  compile libtorch_cuda.cpp libtorch_cuda.so "${library[@]}" -Wl,-soname,libtorch_cuda.so "${libtorch[@]}"
+  # The library compiles Murmur's kernels later, perhaps in a process without a PATH.
+  cp "$here"/{emulation,launch}.h "$folder.new"
+  compile libtorch_cuda.cpp libtorch_cuda.so "${library[@]}" -Wl,-soname,libtorch_cuda.so "${libtorch[@]}" \
+    -DCOMPILER="\"export PATH='$PATH' LD_PRELOAD=; ${CXX:-c++}\"" -DBUILDS="\"$folder\""
   compile nccl.cpp libnccl.so.2 "${library[@]}" -O2 -Wl,-soname,libnccl.so.2
   compile self_test.cpp self_test "${libtorch[@]}"
   # A real driver has both names.

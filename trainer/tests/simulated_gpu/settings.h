@@ -41,6 +41,9 @@ inline const auto REFUSE_COUNT = static_cast<size_t>(setting("REFUSE_COUNT", 1))
 inline const auto LOST_AFTER = static_cast<size_t>(setting("LOST_AFTER", NEVER));
 // Relative error in the first column of each matrix product.
 inline const double PRODUCT_ERROR = setting("PRODUCT_ERROR", 0);
+// A mistake in Murmur's own kernels: the first place of their source that has this text gets EDIT_TO instead.
+inline const char* const EDIT_FROM = text_setting("EDIT_FROM");
+inline const char* const EDIT_TO = text_setting("EDIT_TO");
 // With 1, NCCL's sums never end. With 2, they leave each rank's values as they are. NCCL_P2P_DISABLE cures both.
 inline const int BROKEN_P2P = std::getenv("NCCL_P2P_DISABLE") != nullptr ? 0 : static_cast<int>(setting("BROKEN_P2P", 0));
 // With 1, only shapes are computed. Large models take seconds, device memory costs nothing, and all values are wrong.

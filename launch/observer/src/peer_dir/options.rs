@@ -128,6 +128,9 @@ options! {
         /// Keep the model in main memory, and send it to the GPU one block at a time [default: only if the GPU is too small for it].
         #[arg(long, env = "MURMUR_STREAM_BLOCKS", value_name = "true|false", num_args = 0..=1, default_missing_value = "true")]
         stream_blocks: Option<bool>,
+        /// On a GPU, compute with libtorch's operators in place of Murmur's own kernels, which is slower.
+        #[arg(long, env = "MURMUR_PLAIN_KERNELS", value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        plain_kernels: Option<bool>,
         /// Number of CPU threads [default: all cores].
         #[arg(long, env = "MURMUR_THREADS", value_name = "N")]
         threads: Option<usize>,

@@ -7,10 +7,12 @@ use std::time::{Duration, Instant};
 use observer::output::{Bytes, count, describe as in_words};
 use serde_json::{Value, json};
 use tch::{Device, Kind, TchError, Tensor};
+use trainer::backend::fault_of_kernels;
+use trainer::config::Precision;
 use trainer::device::{driver_version, gpu_info, gpus, multiply, release_gpu_cache, unused_gpu, why_no_gpu};
 
 use super::check::{Check, State};
-use crate::device::fault::Fault;
+use crate::device::fault::{Fault, catch};
 use crate::device::first_gpu_fault;
 use crate::model::captured::try_sandbox;
 
@@ -127,6 +129,35 @@ pub fn check_gpu(device: Device) -> Option<Check> {
         dotted(driver)
     );
     Some(Check::new("gpu", State::Ok, text))
+}
+
+/// Compiles Murmur's own kernels for a GPU, and checks them there. Returns `None` for a CPU.
+pub fn check_kernels(device: Device, is_plain: bool) -> Option<Check> {
+    let fault = || -> anyhow::Result<_> {
+        let of_bf16 = fault_of_kernels(device, Precision::Bf16)?;
+        Ok(of_bf16.or(fault_of_kernels(device, Precision::Fp32)?))
+    };
+    let (state, text) = match device.is_cuda().then(|| catch(fault))? {
+        _ if is_plain => (State::Ok, "libtorch's operators, because of --plain-kernels".to_owned()),
+        Ok(None) => (
+            State::Ok,
+            "Murmur's own kernels agree with libtorch's operators in fp32 and bf16".to_owned(),
+        ),
+        Ok(Some(fault)) => (
+            State::Warning,
+            format!(
+                "Murmur's own kernels have failed their check: {fault}. The GPU computes with libtorch's operators, which is slower. Please report this."
+            ),
+        ),
+        Err(error) => (
+            State::Warning,
+            format!(
+                "Murmur's own kernels were not checked: {}.",
+                explain(&format!("{error:#}"))
+            ),
+        ),
+    };
+    Some(Check::new("kernels", state, text))
 }
 
 /// Describes the processor, the card and its driver in JSON.

@@ -37,6 +37,9 @@ pub fn check_run(
     };
     let (figures, steps) = measured().map_err(|error| add(failed("steps", error))).ok()?;
     figures.checks(subject).into_iter().for_each(&mut *add);
+    if let Some(check) = steps.beside_plain(figures.tokens_per_sec).transpose() {
+        add(check.unwrap_or_else(|error| Check::new("plain", State::Warning, explain(&describe(&error)))));
+    }
     add(catch(|| steps.replay()).unwrap_or_else(|error| failed("replay", error)));
     if config.to_typed().steering.open {
         add(catch(|| check_entry(config, device, figures.tokens_per_sec))

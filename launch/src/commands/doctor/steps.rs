@@ -7,6 +7,7 @@ use gradient_verify::verdict::distance;
 use observer::output::{Bytes, count, thousands, time};
 use serde::Serialize;
 use tch::Device;
+use trainer::backend::{has_own_kernels, use_plain_on_gpus};
 use trainer::codec::Codec;
 use trainer::device::{gpu_info, release_gpu_cache};
 use trainer::memory::{forget_peak, peak};
@@ -179,6 +180,27 @@ impl<'a> Steps<'a> {
             main_bytes: peak().filter(|_| work.graph.is_none()),
             forecast_main_bytes: rung.on_host,
         })
+    }
+
+    /// Times the same steps with libtorch's operators, if they took Murmur's own kernels and reached `tokens_per_sec`.
+    ///
+    /// # Errors
+    /// The device has failed, or is too small for these steps.
+    pub fn beside_plain(&self, tokens_per_sec: f64) -> Result<Option<Check>> {
+        let (work, rung) = (&self.subject.work, self.ladder.rung());
+        if work.graph.is_some() || rung.is_streamed() || !has_own_kernels(self.device, work.training.precision)? {
+            return Ok(None);
+        }
+        use_plain_on_gpus(true);
+        let timed = catch(|| Ok(self.trial.train(rung.placements[0].clone(), self.threads)?.step_secs));
+        use_plain_on_gpus(false);
+        release_gpu_cache();
+        let plain = two_digits(
+            self.trial
+                .tokens_per_sec(timed?, self.card.unwrap_or(Card::USUAL).pace(work)),
+        );
+        let text = format!("{plain} tokens/s with --plain-kernels, and {tokens_per_sec} with Murmur's own kernels");
+        Ok(Some(Check::new("plain", State::Ok, text)))
     }
 
     /// Repeats the measured steps in the smallest placement that main memory allows.

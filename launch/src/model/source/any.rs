@@ -14,6 +14,7 @@ use observer::peer_dir::PeerDir;
 use observer::slots;
 use tch::Device;
 use trainer::architecture::Architecture;
+use trainer::backend::generates_in_bf16;
 use trainer::checkpoint::adapters::{self, has_only_adapters};
 use trainer::checkpoint::gguf::Gguf;
 use trainer::checkpoint::{
@@ -21,10 +22,10 @@ use trainer::checkpoint::{
 };
 use trainer::config::{LoraConfig, ModelConfig};
 use trainer::graph::Graph;
-use trainer::model::{FrozenModel, Layout, Model, merge_adapters};
+use trainer::model::{FrozenModel, Layout, Model, ModelError, merge_adapters};
 
 use super::{IS_CAPTURED, LoadedModel, ModelArgs};
-use crate::device::model_for_inference;
+use crate::device::{holds_in_bf16, model_for_inference};
 use crate::model::base_model::{BaseModel, Place};
 use crate::model::captured::{for_inference, read_graph};
 use crate::model::capturing::{self, Shape};
@@ -370,6 +371,29 @@ impl AnyModel {
             model.load_flat(&std::mem::take(&mut self.loaded.params))?;
             return Ok((model, self.loaded));
         }
+        self.into_frozen(Model::in_place)
+    }
+
+    /// Does the same as [`Self::into_model`] for generating. A GPU holds a decoder in bf16 if its files do, and if it can.
+    pub fn into_generator(self, device: Device) -> Result<(Model, LoadedModel)> {
+        if self.generates_in_bf16(device)? {
+            return self.into_frozen(|config, source, context| Model::in_bf16(config, source, context, device));
+        }
+        self.into_model(device)
+    }
+
+    /// Returns whether [`Self::into_generator`] takes bf16 on this device.
+    pub fn generates_in_bf16(&self, device: Device) -> Result<bool> {
+        let LoadedModel { config, dtype, .. } = &self.loaded;
+        let is_in_bf16 = self.graph.is_none() && *dtype == Dtype::Bf16;
+        Ok(is_in_bf16 && device.is_cuda() && holds_in_bf16(config, device) && generates_in_bf16(config, device)?)
+    }
+
+    /// Creates a model from a decoder's shape, its parameters where they are, and its context.
+    fn into_frozen(
+        self,
+        create: impl FnOnce(&ModelConfig, &FrozenModel, usize) -> Result<Model, ModelError>,
+    ) -> Result<(Model, LoadedModel)> {
         let mut loaded = self.loaded;
         let (config, source) = match self.unread {
             Some(Unread { model, option }) => (
@@ -383,7 +407,7 @@ impl AnyModel {
                 FrozenModel::of_values(&loaded.config, std::mem::take(&mut loaded.params)),
             ),
         };
-        Ok((Model::in_place(&config, &source, loaded.config.max_seq_len)?, loaded))
+        Ok((create(&config, &source, loaded.config.max_seq_len)?, loaded))
     }
 
     /// Writes the model and its vocabulary as a folder.

@@ -13,6 +13,7 @@ use observer::events::{RoundTrained, Stage};
 use observer::output::Progress;
 use observer::peer_dir::OwnSettings;
 use tokio::sync::{mpsc, watch};
+use trainer::backend::use_plain_on_gpus;
 
 use super::auditor::{self, Backlog};
 use super::checkpoints::{CheckpointStore, Policy};
@@ -272,6 +273,7 @@ fn place(
     if is_captured && local.stream_blocks == Some(true) && !devices[0].is_cuda() {
         tracing::warn!("a captured model is streamed only to a GPU, so --stream-blocks has no effect");
     }
+    use_plain_on_gpus(local.plain_kernels == Some(true));
     let mut trained = Placed::new(context, &devices, local.stream_blocks, threads)?;
     Progress::new(false).line(&trained.describe());
     let takes_turns = capacity::takes_turns(context.architecture(), &context.training, memory::free());

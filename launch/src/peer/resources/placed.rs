@@ -6,6 +6,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use observer::output::{Bytes, count};
 use tch::Device;
+use trainer::backend::fault_of_kernels;
 use trainer::collective::CollectiveError;
 use trainer::data_parallel::Replicas;
 use trainer::device::{gpu_info, release_gpu_cache};
@@ -71,12 +72,22 @@ impl Placed {
         }
     }
 
-    /// Creates the model now, so that wrong settings end the peer at its start. A full GPU does not.
+    /// Creates the model now, so that wrong settings end the peer at its start. A full GPU does not. It also checks the
+    /// kernels of each GPU, which would otherwise delay the first round.
     ///
     /// # Errors
     /// The devices cannot form a group, a GPU is broken, or the start model is damaged.
     pub fn prepare(&mut self) -> Result<()> {
-        match self.run(|_| Ok(())) {
+        // A captured model computes in its sandbox, and an offloaded one with libtorch's operators.
+        let has_kernels = self.context.graph().is_none() && !self.ladder.rung().is_streamed();
+        let (devices, precision) = (self.devices.clone(), self.context.training.precision);
+        let checked = self.run(|_| {
+            for device in devices.iter().filter(|_| has_kernels) {
+                fault_of_kernels(*device, precision)?;
+            }
+            Ok(())
+        });
+        match checked {
             Err(error) if Fault::of(&error) == Some(Fault::Full) => Ok(()),
             result => result,
         }

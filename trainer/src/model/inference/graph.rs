@@ -6,9 +6,9 @@ use tch::Tensor;
 
 use super::pass::{Batch, Pass, Result, indices, log_probabilities_by};
 use crate::config::Precision;
-use crate::cpu::host_vec;
 use crate::graph::Cache;
 use crate::model::Model;
+use crate::transfer::host_vec;
 
 pub(super) struct GraphPass<'a> {
     model: &'a Model,

@@ -5,10 +5,10 @@ use std::ops::Range;
 use tch::{Kind, TchError, Tensor};
 
 use super::pass::{Batch, Pass, Result, indices, log_probabilities_by};
-use crate::cpu::host_vec;
 use crate::model::kv_cache::KvCache;
 use crate::model::trimmed::POSITIONS_ON_GPU;
 use crate::model::{Model, OutputHead, Positions};
+use crate::transfer::host_vec;
 
 pub(super) struct OperatorPass<'a> {
     model: &'a Model,
@@ -80,6 +80,14 @@ impl Pass for OperatorPass<'_> {
 
     fn logits(&self, hidden: &Tensor) -> Result<Vec<f32>> {
         Ok(host_vec(&self.logits_on_device(hidden)?))
+    }
+
+    fn logits_on_gpu(&self, hidden: &Tensor) -> Result<Option<Tensor>> {
+        hidden
+            .device()
+            .is_cuda()
+            .then(|| self.logits_on_device(hidden))
+            .transpose()
     }
 
     fn log_probabilities(&self, hidden: &Tensor, targets: &[u32]) -> Result<Vec<f32>> {

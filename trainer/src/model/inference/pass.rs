@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use tch::{Kind, TchError, Tensor};
 
-use crate::cpu::host_vec;
+use crate::transfer::host_vec;
 
 pub(super) type Result<T> = std::result::Result<T, TchError>;
 
@@ -22,7 +22,7 @@ pub(super) fn rows_at_once(vocab: usize) -> usize {
 }
 
 /// One token to read.
-pub(super) struct Row {
+pub(crate) struct Row {
     pub token: u32,
     pub text: usize,
     pub slot: usize,
@@ -65,13 +65,17 @@ impl Batch {
         self.rows.len() - tokens.len()..self.rows.len()
     }
 
+    pub fn rows(&self) -> &[Row] {
+        &self.rows
+    }
+
     /// Returns the number of rows.
     pub fn len(&self) -> usize {
         self.rows.len()
     }
 
     /// Returns the rows of each text that has any.
-    pub(super) fn texts(&self) -> impl Iterator<Item = &[Row]> {
+    pub fn texts(&self) -> impl Iterator<Item = &[Row]> {
         self.rows.chunk_by(|one, next| one.text == next.text)
     }
 }
@@ -88,6 +92,11 @@ pub(crate) trait Pass {
     /// Returns the logits of some rows of the last [`Self::read`], `[rows, vocab]`.
     fn logits(&self, hidden: &Tensor) -> Result<Vec<f32>>;
 
+    /// Returns [`Self::logits`] on the GPU that computes them, or `None` if they are in main memory anyway.
+    fn logits_on_gpu(&self, _hidden: &Tensor) -> Result<Option<Tensor>> {
+        Ok(None)
+    }
+
     /// Returns the log probability of one target after each row of `hidden`, in nats.
     fn log_probabilities(&self, hidden: &Tensor, targets: &[u32]) -> Result<Vec<f32>>;
 
@@ -100,7 +109,7 @@ pub(crate) trait Pass {
 }
 
 /// Computes [`Pass::log_probabilities`] with libtorch's operators, from a function that gives the logits of some rows.
-pub(super) fn log_probabilities_by(
+pub(crate) fn log_probabilities_by(
     logits: impl Fn(&Tensor) -> Result<Tensor>,
     vocab: usize,
     hidden: &Tensor,

@@ -1,9 +1,13 @@
 //! Compares the hand-written pass with autograd on whole logits.
 
+use tch::Device;
+
 use super::*;
-use crate::config::Family;
-use crate::cpu::{Bf16, host_vec};
+use crate::config::{Family, ModelConfig};
+use crate::cpu::{Bf16, Number};
+use crate::kernels::Cpu;
 use crate::model::{init_flat, token_tensor};
+use crate::transfer::host_vec;
 
 const SEQ: usize = 150; // more than the 128 queries that attention processes at once
 
@@ -39,9 +43,17 @@ fn tokens(batch: usize) -> Vec<Vec<u32>> {
 
 /// Returns mean loss and gradient, from `micro` sequences at a time.
 fn by_cpu_pass<N: Number>(model: &Model, tokens: &[Vec<u32>], micro: usize, checkpoint: bool) -> (f64, Vec<f32>) {
-    let mut pass = CpuBackward::<N>::new(model, micro, SEQ, checkpoint).unwrap();
-    let mut gradient = Buffer::<f32>::new(model.layout().total).unwrap();
-    gradient.slice_mut().fill(7.0); // old values must not matter
+    let plan = Plan {
+        config: model.config().clone(),
+        lora: None,
+        device: Device::Cpu,
+        kind: N::KIND,
+        batch: micro,
+        seq: SEQ,
+        checkpoint,
+    };
+    let mut pass = Training::new(model, plan, Box::new(Cpu::new())).unwrap();
+    let gradient = model.flat().full_like(7.0); // old values must not matter
     let rows = tokens.len() * SEQ;
     let mut loss = 0.0;
     for (i, sequences) in tokens.chunks(micro).enumerate() {
@@ -50,9 +62,10 @@ fn by_cpu_pass<N: Number>(model: &Model, tokens: &[Vec<u32>], micro: usize, chec
             scale: 1.0 / rows as f32,
             first: i == 0,
         };
-        loss += pass.run(model, &batch, &mut gradient).unwrap();
+        let losses = pass.run(model, &batch, &gradient).unwrap().losses;
+        loss += losses.sum(Kind::Double).double_value(&[]);
     }
-    (loss / rows as f64, gradient.slice().to_vec())
+    (loss / rows as f64, host_vec(&gradient))
 }
 
 fn by_autograd(model: &Model, tokens: &[Vec<u32>]) -> (f64, Vec<f32>) {
@@ -112,19 +125,27 @@ fn qk_norm_has_autograds_gradient_in_pieces_recomputed_and_in_bf16() {
 }
 
 #[test]
-fn families_with_biases_are_left_to_autograd() {
-    for (family, supported) in [
-        (Family::Llama, true),
-        (Family::Qwen2, false),
-        (Family::Qwen3, true),
-        (Family::Gpt2, false),
-    ] {
+fn biases_have_autograds_gradient() {
+    let model = model(&ModelConfig {
+        family: Family::Qwen2,
+        ..config(4, 2, false)
+    });
+    let (_, expected) = by_autograd(&model, &tokens(4));
+    for (micro, checkpoint) in [(4, false), (2, true)] {
+        let (_, found) = by_cpu_pass::<f32>(&model, &tokens(4), micro, checkpoint);
+        assert_near(&model, &found, &expected, 1e-5, "biases");
+    }
+}
+
+#[test]
+fn the_pass_finds_all_parameters_of_exactly_the_families_that_claim_it() {
+    for family in Family::ALL {
         let config = ModelConfig {
             family,
             ..config(4, 4, true)
         };
         let model = Model::new(&config, Device::Cpu).unwrap();
-        assert_eq!(CpuBackward::<f32>::supports(&model), supported, "{family:?}");
+        assert_eq!(Weights::find(&model).is_some(), family.has_own_pass(), "{family:?}");
     }
 }
 

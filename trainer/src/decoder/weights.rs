@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use tch::TchError;
+
 use crate::model::{Entry, Layout, Model};
 
 /// A matrix in a flat vector: its start and `[rows, columns]`.
@@ -68,8 +70,7 @@ pub(super) struct Weights {
 }
 
 impl Weights {
-    /// Returns `None` if the model has other parameters, or a bias that is trained, or if the matrices of one product do
-    /// not lie side by side.
+    /// Returns `None` if the model has other parameters, or if the matrices of one product do not lie side by side.
     pub fn find(model: &Model) -> Option<Self> {
         let (config, layout) = (model.config(), Layout::new(model.config()));
         let pairs = model.layout().entries.as_chunks().0.iter().enumerate();
@@ -96,7 +97,7 @@ impl Weights {
                         at: all.start,
                         shape: [(all.len() / columns) as i64, columns as i64],
                     },
-                    bias: range(parts, "bias").filter(|_| !adapters.is_empty()).unwrap_or(0..0),
+                    bias: range(parts, "bias").unwrap_or(0..0),
                     adapters,
                 })
             };
@@ -137,6 +138,11 @@ impl Weights {
         let tables = (1 + usize::from(self.head != self.embedding)) * self.embedding.range().len();
         self.blocks.iter().map(of_block).sum::<usize>() + self.last_norm.len() + tables
     }
+}
+
+/// The error of a pass that has got a model for which it is not written.
+pub(super) fn unsupported() -> TchError {
+    TchError::Shape("the hand-written pass does not support this model".to_owned())
 }
 
 /// Returns the range of these tensors together, if all of them exist and lie side by side.

@@ -16,10 +16,10 @@ use crate::cpu::{Buffer, Number, has_fast_bf16, lane_sum, product, rows_per_job,
 
 /// The coefficients a, b and c of `a x + b x^3 + c x^5`, which each iteration applies to every singular value. The
 /// steep slope at zero raises small singular values quickly.
-pub(super) const COEFFICIENTS: (f64, f64, f64) = (3.4445, -4.7750, 2.0315);
+pub(crate) const COEFFICIENTS: (f64, f64, f64) = (3.4445, -4.7750, 2.0315);
 
 /// Number of iterations. After five, the singular values lie between about 0.7 and 1.2.
-pub(super) const ITERATIONS: usize = 5;
+pub(crate) const ITERATIONS: usize = 5;
 
 /// A matrix is divided by at least this norm, so a gradient of zeros gives no update.
 const LEAST_NORM: f64 = 1e-7;
@@ -152,7 +152,7 @@ fn groups(short: i64, long: i64) -> &'static [usize] {
 }
 
 /// Returns the floating-point operations for one matrix: with both savings if it takes tiles, and without them otherwise.
-pub(super) fn operations(short: i64, long: i64, kind: Kind) -> f64 {
+pub(crate) fn operations(short: i64, long: i64, kind: Kind) -> f64 {
     let (square, wide) = ((short as f64).powi(3), (short as f64).powi(2) * long as f64);
     let of_group = |&iterations: &usize| 3.0 * wide + (4 * iterations - 3) as f64 * square;
     match kind {
@@ -256,7 +256,7 @@ mod tests {
             rows,
             columns,
         };
-        let mut values = crate::cpu::host_vec(&x.to_kind(Kind::Float).contiguous());
+        let mut values = crate::transfer::host_vec(&x.to_kind(Kind::Float).contiguous());
         orthogonalise_in_tiles(&mut values, shape, &mut vec![f32::NAN; room_in_tiles(shape)], vectors);
         Tensor::from_slice(&values).view_as(x)
     }
