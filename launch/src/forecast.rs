@@ -436,14 +436,14 @@ fn audit_bytes(plan: &RunPlan, codec: &AnyCodec) -> Result<f64> {
 /// # Errors
 /// The run's settings are not valid (exit code 2).
 pub(crate) fn opened_bytes(plan: &RunPlan, members: usize, validators: usize) -> Result<f64> {
-    let codec = codec_of(&plan.architecture(), &plan.training)?;
+    let codec = codec_of(&plan.model, &plan.training)?;
     Ok(validators.min(members - 1) as f64 * audit_bytes(plan, &codec)?)
 }
 
 /// Returns the least `verdict_rounds` with which an audit's data arrive in time, if they get half of the line. Half of
 /// these rounds are for the download and the replay, which may take two.
 pub(crate) fn needed_verdict_rounds(plan: &RunPlan, line: Line, round_secs: f64) -> Result<u64> {
-    let bytes = audit_bytes(plan, &codec_of(&plan.architecture(), &plan.training)?)?;
+    let bytes = audit_bytes(plan, &codec_of(&plan.model, &plan.training)?)?;
     let download = 2.0 * bytes / (line.slower_mbit() * 125_000.0) / round_secs;
     Ok((2.0 * (download.ceil() + 2.0) + 2.0) as u64)
 }

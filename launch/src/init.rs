@@ -131,7 +131,7 @@ impl Recipe {
     }
 
     fn memory_on_cpu(&self) -> u64 {
-        memory_of(&self.plan.architecture(), &self.plan.training)
+        memory_of(&self.plan.model, &self.plan.training)
     }
 
     fn choose(wish: &Wish, subject: &Subject) -> Result<Self> {
@@ -176,7 +176,7 @@ impl Recipe {
         let at_once = (if card.is_cpu() { 1024 } else { 8192 } / plan.training.seq_len).max(1);
         if card.is_cpu() && plan.graph().is_none() && !wish.lora {
             plan.training.batch_sequences = at_once;
-            if memory_of(&plan.architecture(), &plan.training) > HOME_MEMORY {
+            if memory_of(&plan.model, &plan.training) > HOME_MEMORY {
                 choose! { plan: training.recompute = true, "Saves memory, for a third more time."; }
             }
         }
@@ -234,7 +234,7 @@ impl Recipe {
         }
         let lr = two_digits(0.1 * enlarged.sqrt() / plan.workload().width().sqrt());
         // Weight decay lets the model forget after a share of the run, which falls with its length (arXiv 2505.13738).
-        let share = 1.084 * (tokens as f64 / plan.architecture().param_count() as f64).powf(-0.527);
+        let share = 1.084 * (tokens as f64 / plan.model.param_count() as f64).powf(-0.527);
         let steps = (rounds.count * rounds.work.steps) as f64;
         let decay = two_digits((1.0 / (LESS_DECAY * lr * share * steps)).min(MOST_DECAY));
         choose! { plan:
@@ -261,7 +261,7 @@ impl Recipe {
             why += &format!("; {} epochs", two_digits(tokens as f64 / text as f64));
         }
         if plan.fine_tuning.is_none() {
-            let each = tokens as f64 / plan.architecture().param_count() as f64;
+            let each = tokens as f64 / plan.model.param_count() as f64;
             why += &format!("; {each:.1} for each parameter");
         }
         choose! { plan: training.schedule.total_tokens = tokens, why + "."; }
@@ -358,7 +358,7 @@ impl Recipe {
 
     /// Returns what the founder should know before the run.
     pub fn warnings(&self, forecast: &Forecast) -> Vec<String> {
-        let params = self.plan.architecture().param_count() as u64;
+        let params = self.plan.model.param_count() as u64;
         let is_short = self.plan.fine_tuning.is_none() && self.tokens() < TOKENS_PER_PARAMETER * params / 4;
         let remedy = match self.wish.names_model {
             true => "A smaller model would learn as much sooner",

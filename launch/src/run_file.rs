@@ -55,7 +55,7 @@ use serde::Serialize;
 use toml::{Table, Value};
 use trainer::architecture::Architecture;
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec, accumulator_zero_root};
-use trainer::config::{LoraConfig, ModelConfig, TrainingConfig};
+use trainer::config::{LoraConfig, TrainingConfig};
 use trainer::graph::Graph;
 use trainer::sketch::SKETCH_VALUES;
 
@@ -121,8 +121,7 @@ pub struct RunPlan {
     pub held_out_permille: u32,
     /// How documents are taken from the files.
     pub reading: Reading,
-    /// The decoder's shape, or only a stand-in if the model is captured. [`Self::architecture`] is true of both.
-    pub model: ModelConfig,
+    pub model: Architecture,
     graph: Option<Arc<Graph>>,
     /// Model to start from; without one, the first parameters are random.
     pub from: Option<PathBuf>,
@@ -324,13 +323,6 @@ impl RunPlan {
         plan.with_kind(kind)
     }
 
-    pub fn architecture(&self) -> Architecture {
-        match &self.graph {
-            Some(graph) => Architecture::Graph(graph.outline().clone()),
-            None => (&self.model).into(),
-        }
-    }
-
     /// Returns the graph of a captured model.
     pub fn graph(&self) -> Option<&Arc<Graph>> {
         self.graph.as_ref()
@@ -348,7 +340,7 @@ impl RunPlan {
 
     /// Returns the size of the model, whether the run trains all of it or only adapters.
     pub(crate) fn param_count(&self) -> usize {
-        crate::model::captured::param_count(&self.architecture(), self.graph())
+        crate::model::captured::param_count(&self.model, self.graph())
     }
 
     /// Returns the data sets besides the first one, and the stages.
@@ -399,7 +391,7 @@ impl RunPlan {
         genesis: Vec<GenesisMember>,
     ) -> Result<RunConfig> {
         let mut config = self.configure(manifest, sequences, start, genesis)?;
-        let (model, training) = (self.architecture(), &self.training);
+        let (model, training) = (&self.model, &self.training);
         let sketches = steps_to_sketch(training, &config.verification) as usize * SKETCH_VALUES;
         let kept = model.trained_layout(training).total + model.carried(training) + sketches;
         config.verification.accumulator_zero = Hash(accumulator_zero_root(kept));
@@ -415,7 +407,7 @@ impl RunPlan {
         mut genesis: Vec<GenesisMember>,
     ) -> Result<RunConfig> {
         genesis.sort();
-        let tables = stored_tables(&self.architecture(), &self.training);
+        let tables = stored_tables(&self.model, &self.training);
         let (mut model, mut training) = tables.context("the settings cannot be written as TOML")?;
         let sketched = steps_to_sketch(&self.training, &self.shared.verification);
         training.extend((sketched > 0).then(|| (SKETCHED_STEPS.to_owned(), integer(sketched))));
@@ -476,7 +468,7 @@ impl RunPlan {
 impl RunPlan {
     /// Describes the size of the model and the cost of training it in one line.
     pub fn size(&self) -> String {
-        let model = self.architecture();
+        let model = &self.model;
         let groups = model
             .outline()
             .map(|outline| format!(" {}", crate::model::captured::describe(outline)));
@@ -485,7 +477,7 @@ impl RunPlan {
         format!(
             "The model has {} parameters. Training needs about {} of memory on a CPU, and {:.1} million operations per token.{}",
             thousands(params),
-            Bytes(memory_of(&model, &self.training)),
+            Bytes(memory_of(model, &self.training)),
             flops / 1e6,
             groups.unwrap_or_default()
         )
@@ -498,7 +490,7 @@ impl RunPlan {
 
     /// Returns the [`audited_leaves`] of this run, if it has so many `verdict_rounds`.
     pub(crate) fn leaves_with(&self, verdict_rounds: u64) -> Result<Option<usize>> {
-        audited_leaves(&self.architecture(), &self.training, verdict_rounds)
+        audited_leaves(&self.model, &self.training, verdict_rounds)
     }
 
     /// Returns the most batches that a member gets in a round.
@@ -547,7 +539,7 @@ impl RunPlan {
                 let may_differ = own.is_published() || config.protocol < same_since;
                 captured::is_same(own.outline(), stored, may_differ)
             }
-            _ => self.architecture() == model,
+            _ => self.model == model,
         };
         let of_training = differing("training.", &self.training, &training)?;
         let of_scale = differing("training.scale.", &self.scale, &config.to_typed().scale)?;
@@ -650,7 +642,7 @@ mod tests {
     fn an_empty_file_is_the_demos_run() {
         let plan = parse("", &[]).unwrap();
         assert_eq!((plan.text, plan.tokenizer), (Text::Demo, Vocabulary::bytes()));
-        assert_eq!(plan.model, ModelConfig::demo());
+        assert_eq!(plan.model, Architecture::Decoder(trainer::config::ModelConfig::demo()));
     }
 
     #[test]
@@ -668,7 +660,7 @@ mod tests {
             (9.5, 5)
         );
         let gpt2 = parse("tokenizer = \"gpt2\"", &[]).unwrap();
-        assert_eq!(gpt2.model.vocab_size, 50_257);
+        assert_eq!(gpt2.model.vocab_size(), 50_257);
     }
 
     #[test]
@@ -793,7 +785,7 @@ mod tests {
             .unwrap();
         let bytes = config.to_canonical_toml();
         let again = RunConfig::from_agreed(bytes.as_bytes(), Some(config.id())).unwrap();
-        assert_eq!(trainer_of(&again).unwrap(), (plan.architecture(), plan.training));
+        assert_eq!(trainer_of(&again).unwrap(), (plan.model.clone(), plan.training));
         assert_eq!(start_root(&again).unwrap(), Some(Hash::of(b"start")));
     }
 }

@@ -4,14 +4,13 @@
 use crate::config::{ConfigError, InnerState, ModelConfig, OptimizerKind, Precision, TrainingConfig, require};
 use crate::graph::{Graph, Outline};
 use crate::memory::{MemoryEstimate, on_gpu};
-use crate::model::Layout;
+use crate::model::{IsCaptured, Layout};
 use crate::optimizer::{Optimizer, PIECE, muon_bytes_of_graph};
 use crate::outer_step::with_momentum;
 use crate::placement::Placement;
 
 /// The design of a model.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum Architecture {
     /// A model of a built-in [`Family`](crate::config::Family).
     Decoder(ModelConfig),
@@ -33,11 +32,29 @@ impl Architecture {
         }
     }
 
-    /// Returns the decoder's shape, or a graph's [stand-in](Outline::stand_in).
-    pub fn shape(&self) -> ModelConfig {
+    /// Returns the shape of a decoder.
+    ///
+    /// # Errors
+    /// The model is a graph.
+    pub fn decoder(&self) -> Result<&ModelConfig, IsCaptured> {
         match self {
-            Self::Decoder(config) => config.clone(),
-            Self::Graph(outline) => outline.stand_in(),
+            Self::Decoder(config) => Ok(config),
+            Self::Graph(_) => Err(IsCaptured),
+        }
+    }
+
+    pub fn vocab_size(&self) -> usize {
+        match self {
+            Self::Decoder(config) => config.vocab_size,
+            Self::Graph(outline) => outline.vocab_size,
+        }
+    }
+
+    /// Returns the most tokens that the model reads at once.
+    pub fn context(&self) -> usize {
+        match self {
+            Self::Decoder(config) => config.max_seq_len,
+            Self::Graph(outline) => outline.seq_len,
         }
     }
 

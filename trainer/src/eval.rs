@@ -94,7 +94,7 @@ fn summed_loss(model: &Model, sequences: &[Vec<u32>]) -> Result<f64, ModelError>
         let each = batches.iter().map(|batch| model.summed_graph_loss(batch));
         return Ok(each.sum::<Result<f64, _>>()?);
     }
-    let rows = BATCH_TOKENS.min(BATCH_LOGITS / model.config().vocab_size);
+    let rows = BATCH_TOKENS.min(BATCH_LOGITS / model.vocab_size());
     let mut scorer = Scorer::new(model, Precision::Fp32, rows)?;
     for sequence in &sequences {
         scorer.add_sequence(sequence)?;
@@ -174,7 +174,7 @@ pub struct Reading {
 /// Returns the model's predictions for a text, with its current parameters. A text longer than `max_seq_len` is read
 /// in [`windows`].
 pub fn read(model: &Model, tokens: &[u32]) -> Result<Reading, EvalError> {
-    let context = model.config().max_seq_len;
+    let context = model.context();
     let end = &tokens[tokens.len().saturating_sub(context)..];
     check_text(model, end)?;
     check_tokens(model, 0, tokens.iter().copied())?;
@@ -218,7 +218,7 @@ fn read_window(pass: &mut dyn Pass, tokens: &[u32], from: usize) -> Result<(f64,
 
 /// Checks that the model can read the text in one pass.
 pub(crate) fn check_text(model: &Model, tokens: &[u32]) -> Result<(), EvalError> {
-    let most = model.config().max_seq_len;
+    let most = model.context();
     if !(1..=most).contains(&tokens.len()) {
         return Err(EvalError::Length {
             index: 0,
@@ -234,7 +234,7 @@ fn check(model: &Model, sequences: &[Vec<u32>]) -> Result<(), EvalError> {
     if sequences.is_empty() {
         return Err(EvalError::Empty);
     }
-    let most = model.config().max_seq_len + 1;
+    let most = model.context() + 1;
     for (index, sequence) in sequences.iter().enumerate() {
         if !(2..=most).contains(&sequence.len()) {
             return Err(EvalError::Length {
@@ -249,7 +249,7 @@ fn check(model: &Model, sequences: &[Vec<u32>]) -> Result<(), EvalError> {
 }
 
 fn check_tokens(model: &Model, index: usize, mut sequence: impl Iterator<Item = u32>) -> Result<(), EvalError> {
-    let vocab_size = model.config().vocab_size;
+    let vocab_size = model.vocab_size();
     match sequence.find(|token| *token as usize >= vocab_size) {
         None => Ok(()),
         Some(found) => Err(EvalError::Token {
@@ -311,7 +311,7 @@ pub fn score_questions(model: &Model, items: &[&MultipleChoice], precision: Prec
     for item in items {
         check_question(model, item)?;
         // The model does not read the last token, so the text may be one token longer than its context.
-        let lost = |choice: &[u32]| (item.question.len() + choice.len()).saturating_sub(model.config().max_seq_len + 1);
+        let lost = |choice: &[u32]| (item.question.len() + choice.len()).saturating_sub(model.context() + 1);
         let choices = Vec::from_iter(item.choices.iter().map(|(choice, _)| choice.as_slice()));
         for alike in choices.chunk_by(|one, next| lost(one) == lost(next)) {
             scorer.add_choices(&item.question[lost(alike[0])..], alike)?;
@@ -334,7 +334,7 @@ fn highest(scores: &[f64]) -> usize {
 
 /// Checks that the model can read a question and its choices.
 pub fn check_question(model: &Model, item: &MultipleChoice) -> Result<(), EvalError> {
-    let context = model.config().max_seq_len;
+    let context = model.context();
     for (index, (choice, _)) in item.choices.iter().enumerate() {
         if item.question.is_empty() || choice.is_empty() || choice.len() > context {
             return Err(EvalError::Length {
@@ -401,7 +401,7 @@ mod tests {
     #[test]
     fn a_long_text_is_read_in_windows_that_predict_every_token_once() {
         let model = trained_model();
-        let context = model.config().max_seq_len;
+        let context = model.context();
         let tokens: Vec<u32> = (0..40).map(|i| i * i % 256).collect();
         let whole = read(&model, &tokens).unwrap();
         let mut sum = 0.0;

@@ -85,12 +85,13 @@ pub fn generate_all(
         check_prompt(model, &prompt.tokens)?;
     }
     check_options(options)?;
-    let config = model.config();
-    let bytes = slots(model, prompts, options) * config.layers * 2 * config.kv_dim() * size_of::<f32>();
-    // A graph caches only one text.
-    let most = if model.outline().is_some() { 1 } else { PROMPTS_AT_ONCE };
+    let together = model.decoder().map(|config| {
+        let bytes = slots(model, prompts, options) * config.layers * 2 * config.kv_dim() * size_of::<f32>();
+        (CACHE_BYTES / bytes.max(1)).clamp(1, PROMPTS_AT_ONCE)
+    });
     let mut answers = Vec::new();
-    for group in prompts.chunks((CACHE_BYTES / bytes.max(1)).clamp(1, most)) {
+    // A graph caches only one text.
+    for group in prompts.chunks(together.unwrap_or(1)) {
         let first = answers.len();
         let mut on_token = |index, token| on_token(first + index, token);
         answers.extend(generate_together(
@@ -199,7 +200,7 @@ fn next_tokens(
         return Ok(on_gpu::draw_all(&logits, texts, model.excluded(), options, uniforms)?);
     }
     let mut logits = pass.logits(hidden)?;
-    let rows = logits.chunks_mut(model.config().vocab_size).zip(texts).zip(uniforms);
+    let rows = logits.chunks_mut(model.vocab_size()).zip(texts).zip(uniforms);
     Ok(Vec::from_iter(rows.map(|((scores, text), uniform)| {
         exclude(scores, model.excluded());
         apply_repetition_penalty(scores, text, options.repetition_penalty);
@@ -258,9 +259,7 @@ fn read_unread(
 /// Returns the slots of the cache that each prompt gets.
 fn slots(model: &Model, prompts: &[Prompt], options: &GenerateOptions) -> usize {
     let longest = prompts.iter().map(|prompt| prompt.tokens.len()).max().unwrap_or(0);
-    longest
-        .saturating_add(options.max_tokens)
-        .min(model.config().max_seq_len)
+    longest.saturating_add(options.max_tokens).min(model.context())
 }
 
 /// A prompt with the tokens that were added so far.
@@ -279,7 +278,7 @@ impl Text {
             tokens: prompt.tokens.clone(),
             draws: Draws::new(prompt.seed),
             cached: 0,
-            unread: prompt.tokens.len().min(model.config().max_seq_len),
+            unread: prompt.tokens.len().min(model.context()),
         }
     }
 
@@ -289,11 +288,11 @@ impl Text {
 
     /// Frees slots if the cache is full, as the module's documentation describes.
     fn make_room(&mut self, model: &Model, pass: &mut dyn Pass, index: usize) -> Result<(), ModelError> {
-        let context = model.config().max_seq_len;
+        let context = model.context();
         if self.cached < context {
             return Ok(());
         }
-        if model.outline().is_some() || !model.config().family.has_rope() {
+        if !model.decoder().is_ok_and(|config| config.family.has_rope()) {
             (self.cached, self.unread) = (0, context / 2 + 1);
             return Ok(());
         }
@@ -311,7 +310,7 @@ impl Text {
 
 /// Checks that the model can continue a prompt.
 pub fn check_prompt(model: &Model, prompt: &[u32]) -> Result<(), GenerateError> {
-    let vocab_size = model.config().vocab_size;
+    let vocab_size = model.vocab_size();
     if prompt.is_empty() {
         return Err(GenerateError::EmptyPrompt);
     }
@@ -357,7 +356,7 @@ impl Prefill<'_> {
     pub fn scores(&self, positions: Range<usize>) -> Vec<Vec<f32>> {
         let x = self.hidden.narrow(0, positions.start as i64, positions.len() as i64); // [positions, dim]
         let scores = or_panic(self.pass.logits(&x));
-        let mut rows = Vec::from_iter(scores.chunks(self.model.config().vocab_size).map(<[f32]>::to_vec));
+        let mut rows = Vec::from_iter(scores.chunks(self.model.vocab_size()).map(<[f32]>::to_vec));
         rows.iter_mut().for_each(|row| exclude(row, self.model.excluded()));
         rows
     }

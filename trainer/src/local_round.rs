@@ -294,7 +294,7 @@ impl Stepper {
     }
 
     fn check(&self, batch: &[Vec<u32>], model: &Model) -> Result<(), LocalError> {
-        check_batch(batch, &self.training, model.config().vocab_size, self.done)
+        check_batch(batch, &self.training, model.vocab_size(), self.done)
     }
 }
 

@@ -72,10 +72,16 @@ pub enum ModelError {
     Torch(#[from] tch::TchError),
 }
 
+/// The error of asking a graph for what only a decoder has.
+#[derive(Debug, thiserror::Error)]
+#[error("this is a captured model, and only the built-in families have what is needed here")]
+pub struct IsCaptured;
+
 /// A decoder or a graph. Callers must first check shapes and tokens, as `local_round`, `eval` and `generate` do.
 /// After that, its operations panic only if libtorch runs out of memory.
 pub struct Model {
-    config: ModelConfig,
+    /// The shape of a decoder. `None` for a graph.
+    config: Option<ModelConfig>,
     layout: Layout,
     placement: Placement,
     /// All parameters, `[total]`. Autograd computes the gradient with respect to this one tensor.
@@ -200,7 +206,7 @@ impl Model {
         let flat = placement.zeros(layout.total, Kind::Float)?.set_requires_grad(true);
         let rotating = placement.devices().iter().filter(|_| config.family.has_rope());
         Ok(Self {
-            config: config.clone(),
+            config: Some(config.clone()),
             splits: layout.pieces().iter().map(|piece| piece.len() as i64).collect(),
             layout,
             flat,
@@ -261,9 +267,28 @@ impl Model {
         }
     }
 
-    /// Returns the decoder's shape, or a graph's [stand-in](crate::graph::Outline::stand_in).
-    pub fn config(&self) -> &ModelConfig {
-        &self.config
+    /// Returns the shape of a decoder.
+    ///
+    /// # Errors
+    /// The model is a graph.
+    pub fn decoder(&self) -> Result<&ModelConfig, IsCaptured> {
+        self.config.as_ref().ok_or(IsCaptured)
+    }
+
+    /// Returns [`Self::decoder`] within the passes of a decoder, which no graph enters.
+    pub(crate) fn config(&self) -> &ModelConfig {
+        or_panic(self.decoder())
+    }
+
+    pub fn vocab_size(&self) -> usize {
+        self.outline()
+            .map_or_else(|| self.config().vocab_size, |outline| outline.vocab_size)
+    }
+
+    /// Returns the most tokens that the model reads at once.
+    pub fn context(&self) -> usize {
+        self.outline()
+            .map_or_else(|| self.config().max_seq_len, |outline| outline.seq_len)
     }
 
     /// Position of each tensor in the flat vector.
@@ -356,7 +381,7 @@ impl Model {
     pub fn loss(&self, tokens: &Tensor) -> Tensor {
         let (inputs, targets) = inputs_and_targets(tokens);
         let logits = self.logits(&inputs); // [batch, seq, vocab]
-        let logits = logits.view([-1, self.config.vocab_size as i64]); // [rows, vocab]
+        let logits = logits.view([-1, self.vocab_size() as i64]); // [rows, vocab]
         logits.cross_entropy_loss(&targets, None::<&Tensor>, Reduction::Mean, -1, 0.0)
     }
 
@@ -415,7 +440,7 @@ impl Model {
             positions,
         )?;
         let (x, head) = self.hidden_after(pieces, x, positions, cache, kind)?;
-        Ok((x, OutputHead::new(&head, self.config.dim, kind)?))
+        Ok((x, OutputHead::new(&head, self.config().dim, kind)?))
     }
 
     /// Does the same as [`Self::hidden`], from the embedding's output `x` on. `pieces` come from [`Self::pieces`].
@@ -428,7 +453,7 @@ impl Model {
         kind: Kind,
     ) -> Result<(Tensor, Weight), TchError> {
         let weights = |stage| self.weights(pieces, stage)?.on(self.device());
-        for block in 0..self.config.layers {
+        for block in 0..self.config().layers {
             let cached = cache.as_mut().map(|cache| &mut cache.blocks[block]);
             x = self.block(&weights(Stage::Block(block))?, &x, positions, cached, kind);
         }
@@ -437,11 +462,11 @@ impl Model {
 
     /// Returns the input of the first block, `[rows, dim]`.
     pub(crate) fn embed(&self, weights: &Weights, tokens: &Tensor, positions: &Positions) -> Result<Tensor, TchError> {
-        let (seq, dim) = (tokens.size()[1], self.config.dim as i64);
+        let (seq, dim) = (tokens.size()[1], self.config().dim as i64);
         let mut parts = self.parts(weights);
         let mut table = || parts.matrix(dim, Kind::Float);
         let x = match &self.base {
-            Some(base) => base.embed(&tokens.reshape([-1]), self.config.dim)?,
+            Some(base) => base.embed(&tokens.reshape([-1]), self.config().dim)?,
             None => Tensor::embedding(&table(), &tokens.reshape([-1]), -1, false, false),
         };
         Ok(match self.ropes.first() {
@@ -459,7 +484,7 @@ impl Model {
         cached: Option<&mut BlockCache>,
         kind: Kind,
     ) -> Tensor {
-        let c = &self.config;
+        let c = self.config();
         let mut parts = self.parts(weights);
         let vectors = parts.vectors(c.family);
         let (seq, heads) = (positions.seq, (c.heads + 2 * c.kv_heads) as i64);
@@ -481,15 +506,15 @@ impl Model {
     /// Returns the normalised output `x` of the last block, and the output head, `[vocab, dim]`.
     pub(crate) fn head(&self, weights: &Weights, x: &Tensor, kind: Kind) -> (Tensor, Weight) {
         let mut parts = self.parts(weights);
-        let hidden = self.norm(x, &parts.norm(self.config.family)).to_kind(kind);
+        let hidden = self.norm(x, &parts.norm(self.config().family)).to_kind(kind);
         (hidden, parts.weight())
     }
 
     /// Returns the indices of the pieces that a stage uses.
     pub(crate) fn pieces_of(&self, stage: Stage) -> Vec<usize> {
         match (&self.base, stage) {
-            (None, _) => stage.pieces(&self.config, self.splits.len()),
-            (Some(_), Stage::Block(block)) => share_of(0..self.splits.len(), block, self.config.layers).collect(),
+            (None, _) => stage.pieces(self.config(), self.splits.len()),
+            (Some(_), Stage::Block(block)) => share_of(0..self.splits.len(), block, self.config().layers).collect(),
             (Some(_), _) => Vec::new(),
         }
     }
@@ -499,7 +524,7 @@ impl Model {
         let frozen = self.base.iter().flat_map(|base| {
             // `Base::embed` finds the rows of the token embedding by itself.
             let skipped = usize::from(matches!(stage, Stage::Embedding));
-            let indices = stage.pieces(&self.config, base.pieces.len()).into_iter().skip(skipped);
+            let indices = stage.pieces(self.config(), base.pieces.len()).into_iter().skip(skipped);
             indices.map(|i| base.weight(&base.pieces[i]))
         });
         Ok(Weights {
@@ -551,7 +576,7 @@ impl Model {
     /// Their conversion to fp32 also puts the two numbers of each rotated pair side by side, so that one complex product
     /// rotates them. They stay in that order, because it does not change the product of a query and a key.
     fn split_heads(&self, qkv: &Tensor, vectors: &Vectors, positions: &Positions) -> [Tensor; 3] {
-        let heads = [self.config.heads, self.config.kv_heads, self.config.kv_heads].map(|count| count as i64);
+        let heads = [self.config().heads, self.config().kv_heads, self.config().kv_heads].map(|count| count as i64);
         let Some(rope) = self.ropes.iter().find(|rope| rope.turns.device() == qkv.device()) else {
             let parts = qkv.split_with_sizes(heads, 2);
             return [0, 1, 2].map(|i| parts[i].transpose(1, 2));
@@ -575,7 +600,7 @@ impl Model {
                 norm.weight.size(),
                 Some(&norm.weight),
                 Some(bias),
-                self.config.norm_eps,
+                self.config().norm_eps,
                 true,
             ),
         }
@@ -583,7 +608,7 @@ impl Model {
 
     /// Computes `x / sqrt(mean(x^2) + eps) * weight` over the last axis.
     fn rms_norm(&self, x: &Tensor, weight: &Tensor) -> Tensor {
-        x.rms_norm(weight.size(), Some(weight), self.config.norm_eps)
+        x.rms_norm(weight.size(), Some(weight), self.config().norm_eps)
     }
 }
 

@@ -78,6 +78,8 @@ pub enum InferenceError {
     Length { prompt: usize, answer: usize, most: usize },
     #[error("the fingerprints are of a model of width {found}; this one's is {expected}")]
     Width { expected: usize, found: usize },
+    #[error(transparent)]
+    Captured(#[from] trainer::model::IsCaptured),
 }
 
 /// Splits the positions of the tokens into ranges: first those of the prompt, then those of the answer. Each range gets
@@ -89,7 +91,7 @@ fn spans(prompt: usize, answer: usize) -> Vec<Range<usize>> {
 
 fn check_length(model: &Model, prompt: usize, answer: usize) -> Result<(), InferenceError> {
     // The model does not read the last token.
-    let most = (model.config().max_seq_len + 1).min(MAX_TOKENS);
+    let most = (model.context() + 1).min(MAX_TOKENS);
     if answer == 0 || prompt.saturating_add(answer) > most {
         return Err(InferenceError::Length { prompt, answer, most });
     }
@@ -125,7 +127,7 @@ impl Inference {
         let mut hidden = Vec::new();
         let mut keep = |rows: &[f32]| hidden.extend_from_slice(rows);
         let answer = generate_watched(model, params, prompt, options, precision, on_token, &mut keep)?;
-        Self::from_hidden(options, prompt, &answer, &hidden, model.config().dim)
+        Self::from_hidden(options, prompt, &answer, &hidden, model.decoder()?.dim)
     }
 
     /// Makes a proof of an answer that the model has written with its current parameters, by reading the text again.
@@ -141,7 +143,7 @@ impl Inference {
         check_length(model, prompt.len(), answer.len())?;
         let text = [prompt, &answer[..answer.len() - 1]].concat();
         let hidden = prefill(model, &text, Precision::Fp32, 1)?.hidden();
-        Self::from_hidden(options, prompt, answer, &hidden, model.config().dim)
+        Self::from_hidden(options, prompt, answer, &hidden, model.decoder()?.dim)
     }
 
     /// Makes a proof from the hidden states of all positions (`[positions, dim]`).
@@ -186,7 +188,7 @@ impl Inference {
         bounds: &Bounds,
         copies: usize,
     ) -> Result<Report, InferenceError> {
-        let (prompt, dim) = (self.prompt.len(), model.config().dim);
+        let (prompt, dim) = (self.prompt.len(), model.decoder()?.dim);
         check_length(model, prompt, self.answer.len())?;
         if self.dim != dim {
             return Err(InferenceError::Width {

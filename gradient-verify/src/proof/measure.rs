@@ -106,11 +106,11 @@ pub fn measure_inference(
     // text.
     let mut proof = own;
     let middle = proof.answer.len() / 2;
-    proof.answer[middle] = (proof.answer[middle] + 1) % model.config().vocab_size as u32;
+    proof.answer[middle] = (proof.answer[middle] + 1) % model.vocab_size() as u32;
     check("one token of the answer changed", model, &proof)?;
     let text = [prompt, &proof.answer[..proof.answer.len() - 1]].concat();
     let hidden = prefill(model, &text, Precision::Fp32, 1)?.hidden();
-    let forged = Inference::from_hidden(options, prompt, &proof.answer, &hidden, model.config().dim)?;
+    let forged = Inference::from_hidden(options, prompt, &proof.answer, &hidden, model.decoder()?.dim)?;
     check("the same, with the fingerprints of the changed text", model, &forged)?;
     Ok(cases)
 }
@@ -143,7 +143,7 @@ fn honest_inferences(
         let text = [prompt, &proof.answer[..proof.answer.len() - 1]].concat();
         set_threads(1);
         let hidden = prefill(model, &text, Precision::Fp32, 2)?.hidden();
-        let at_once = Inference::from_hidden(options, prompt, &proof.answer, &hidden, model.config().dim)?;
+        let at_once = Inference::from_hidden(options, prompt, &proof.answer, &hidden, model.decoder()?.dim)?;
         set_threads(subject.threads);
         let name = format!(
             "honest: text of {provers} threads read in one pass of two; checked on {}",
@@ -157,7 +157,7 @@ fn honest_inferences(
 
 /// Returns other prompts of the same length, which a cheat could answer instead.
 fn other_prompts(model: &Model, prompt: &[u32]) -> Vec<(&'static str, Vec<u32>)> {
-    let vocab = model.config().vocab_size as u32;
+    let vocab = model.vocab_size() as u32;
     let changed = |at: usize| {
         let mut theirs = prompt.to_vec();
         theirs[at] = (theirs[at] + 1) % vocab;

@@ -208,7 +208,7 @@ pub fn run(args: &CalibrateArgs) -> Result<()> {
     let profile = Profile {
         device: device_class(),
         model: config.name.clone(),
-        params: plan.architecture().param_count(),
+        params: plan.model.param_count(),
         rounds: args.rounds,
         steps: args.steps,
         configured_bound: config.verification.max_distance,

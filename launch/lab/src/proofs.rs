@@ -74,7 +74,7 @@ pub fn run(args: &ProofsArgs) -> Result<()> {
     let loaded = loaded.for_tokens(prompt.len() + args.max_tokens as usize);
     let threads = threads(args.threads)?;
     set_threads(threads);
-    let mut model = Model::new(&loaded.config, device(Some(&args.device))?)?;
+    let mut model = Model::new(loaded.architecture.decoder()?, device(Some(&args.device))?)?;
     let options = GenerateOptions {
         max_tokens: args.max_tokens as usize,
         temperature: args.temperature,
@@ -128,7 +128,7 @@ pub fn run(args: &ProofsArgs) -> Result<()> {
 fn others(model: &mut Model, loaded: &LoadedModel, prompt: &[u32]) -> Result<Vec<(String, Vec<f32>)>> {
     let mut others = vec![(
         "another model of the same shape".to_owned(),
-        init_flat(&loaded.config, 1),
+        init_flat(loaded.architecture.decoder()?, 1),
     )];
     for lr in STEPS {
         let mut training = TrainingConfig {

@@ -111,7 +111,7 @@ fn evaluate(args: &EvalArgs, device: Device, can_repeat: &mut bool) -> Result<()
 fn prove_loss(args: &EvalArgs, device: Device, file: &Path) -> Result<()> {
     let any = AnyModel::open_for_proof(&args.source)?;
     let (context, loaded) = (
-        any.learned_context().unwrap_or(any.loaded.config.max_seq_len),
+        any.learned_context().unwrap_or(any.loaded.architecture.context()),
         any.loaded,
     );
     let (source, texts) = match args.name_a_text() {
@@ -155,7 +155,7 @@ fn prove(
     source: Hash,
     inputs: Vec<Input>,
 ) -> Result<(Evaluation, Written)> {
-    let identity = loaded.identity();
+    let identity = loaded.identity()?;
     let loaded = loaded.for_tokens(inputs.iter().map(Input::tokens).max().unwrap_or(0));
     let (model, _) = AnyModel::from(loaded).into_model(device)?;
     let scores = Input::all_scores(&model, &inputs, Precision::Fp32).map_err(usage)?;
@@ -213,7 +213,7 @@ fn on_text(args: &EvalArgs, file: Option<&Path>, device: Device) -> Result<()> {
         true => any.in_one_pass(tokens.len(), "--logits"),
         false => any.within_learned_context(),
     };
-    let context = any.loaded.config.max_seq_len;
+    let context = any.loaded.architecture.context();
     let is_long = tokens.len() > context;
     if args.logits && is_long {
         let found = tokens.len();
@@ -312,7 +312,7 @@ fn prove_answers(args: &EvalArgs, device: Device, file: &Path, source: Hash, pro
     let any = AnyModel::open_for_proof(&args.source)?;
     let task = Task::read(file, &any.loaded.vocabulary, &args.chat)?;
     // A proof does not name the learned context, so its questions stay whole.
-    let read = task.longest().saturating_sub(1).min(any.loaded.config.max_seq_len);
+    let read = task.longest().saturating_sub(1).min(any.loaded.architecture.context());
     let any = any.in_one_pass(read, "--prove");
     let (benchmark, items, loaded) = (task.benchmark, task.provable()?, any.loaded);
     let chance = items.iter().map(|item| 1.0 / item.choices.len() as f64).sum();

@@ -226,7 +226,13 @@ fn write_folder(args: &ExportArgs, folder: &Path) -> Result<Written> {
     let mut written = Written::of(&any, &args.source, Library::Transformers)?;
     match &any.loaded.vocabulary {
         Vocabulary::None(why) => written.notes.push(format!("It has no tokenizer.json: {why}")),
-        Vocabulary::Known(vocabulary) if forces_other_tokenizer(&any.loaded.config, vocabulary) => {
+        Vocabulary::Known(vocabulary)
+            if any
+                .loaded
+                .architecture
+                .decoder()
+                .is_ok_and(|model| forces_other_tokenizer(model, vocabulary)) =>
+        {
             written.differences.push(QWEN_TOKENIZER_FORCED.to_owned());
         }
         Vocabulary::Known(_) => {}
@@ -253,8 +259,8 @@ fn write_gguf(args: &ExportArgs, folder: &Path) -> Result<Written> {
     };
     let mut written = Written::of(&any, &args.source, Library::Gguf)?;
     let export = GgufExport {
-        config: &any.loaded.config,
-        context: any.learned_context().unwrap_or(any.loaded.config.max_seq_len),
+        config: any.loaded.architecture.decoder()?,
+        context: any.learned_context().unwrap_or(any.loaded.architecture.context()),
         vocabulary,
         file_type: match args.precision.as_deref() {
             Some("f32") => FileType::F32,
@@ -292,7 +298,7 @@ fn write_adapters(dir: PeerDir, out: &Path) -> Result<Written> {
     };
     match &graph {
         Some(graph) => folder.write_adapters_of_graph(&dir, graph, &agreed[..parameters])?,
-        None => folder.write_adapters(&dir, &config.shape(), lora, &agreed[..parameters])?,
+        None => folder.write_adapters(&dir, config.decoder()?, lora, &agreed[..parameters])?,
     }
     let base = BaseModel::of_run(&dir, &run);
     let note = base.start_on_hub().is_none().then(|| {

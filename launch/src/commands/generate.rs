@@ -189,7 +189,7 @@ fn generate_proven(
     has_printed: &mut bool,
 ) -> Result<()> {
     let any = AnyModel::open_for_proof(&args.source)?;
-    let identity = any.loaded.identity();
+    let identity = any.loaded.identity()?;
     let format = args.format(&any.loaded.vocabulary)?;
     let tokens = format.tokens(&any.loaded.vocabulary, args.prompt.as_deref())?;
     let (AnyModel { loaded, .. }, device) = args.fitted(any, tokens.len(), device)?;
@@ -309,7 +309,7 @@ impl Speaker {
 
     pub(super) fn of(any: AnyModel, device: Device) -> Result<Self> {
         let (mut model, loaded) = any.into_generator(device)?;
-        model.exclude(loaded.vocabulary.ids_without_text(loaded.config.vocab_size));
+        model.exclude(loaded.vocabulary.ids_without_text(loaded.architecture.vocab_size()));
         Ok(Self {
             model,
             vocabulary: loaded.vocabulary,

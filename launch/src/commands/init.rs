@@ -205,7 +205,7 @@ fn warnings_of_new(plan: &RunPlan, members: usize) -> Result<Vec<String>> {
     let dir =
         std::env::var_os("MURMUR_DIR").map_or_else(|| data_home().map(|home| home.join("peers")), |dir| Ok(dir.into()));
     let checks = [
-        must_have_sandbox(&plan.architecture(), &local),
+        must_have_sandbox(&plan.model, &local),
         capacity::must_fit_in_memory(&config, None, &local),
         dir.and_then(|dir| capacity::must_hold_members(&config, members, &PeerDir::new(dir), None)),
     ];

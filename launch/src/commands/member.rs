@@ -314,7 +314,7 @@ fn found(
     progress.line(plan.kind_in_words());
     progress.line(&verdict);
     args.tell_economics(plan);
-    must_have_sandbox(&plan.architecture(), &local)?;
+    must_have_sandbox(&plan.model, &local)?;
     let (dir, config) = create_from(plan, source, dir, &local, progress)?;
     capacity::warn_of_disk(&config, planned.unwrap_or(1), &dir, local.max_disk);
     awaited.map_or(Ok(()), |members| waiting::remember(&dir, members))?;
@@ -538,7 +538,7 @@ pub fn train(args: &TrainArgs) -> Result<()> {
             plan.keep_given_settings();
             plan.last_at_least(args.rounds.unwrap_or(0));
             introduce(&plan, Progress::new(false));
-            must_have_sandbox(&plan.architecture(), &local)?;
+            must_have_sandbox(&plan.model, &local)?;
             let (dir, config) = create_from(&plan, source.as_ref(), dir.as_deref(), &local, Progress::new(false))?;
             Progress::new(false).line(&text_in_words(&config));
             dir

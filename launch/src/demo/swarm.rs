@@ -142,7 +142,7 @@ pub fn prepare(args: &SwarmArgs, progress: &Progress) -> Result<Swarm> {
     progress.head(&format!(
         "{} will train a model of {} parameters on {} tokens of text, without a server.",
         count(args.peers, "peer"),
-        thousands(plan.architecture().param_count() as u64),
+        thousands(plan.model.param_count() as u64),
         thousands(manifest.tokens(Part::Train))
     ));
     progress.line(&format!("All files are in {}.", folder.display()));

@@ -95,7 +95,7 @@ fn choices(card: Card, plan: &RunPlan, machine: &Machine) -> Vec<Choice> {
     let mut all = vec![choice(None, &own)];
     if sizes::is_ranked(plan) {
         for preset in Preset::ranked() {
-            let work = Workload::new((&preset.model(plan.model.vocab_size)).into(), None, &plan.training);
+            let work = Workload::new((&preset.model(plan.model.vocab_size())).into(), None, &plan.training);
             if card.trains_whole(&work) && !sizes::is_same_size(work.param_count(), own.param_count()) {
                 all.push(choice(Some(preset.name), &work));
             }

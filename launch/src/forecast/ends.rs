@@ -38,7 +38,7 @@ pub fn download(plan: &RunPlan, line: Line) -> (u64, f64) {
     let originals = Originals::of(plan);
     let trained = originals
         .as_ref()
-        .map_or(4 * plan.architecture().param_count() as u64, |files| files.bytes);
+        .map_or(4 * plan.model.param_count() as u64, |files| files.bytes);
     let bytes = trained + plan.graph().map_or(0, |graph| graph.outline().bytes);
     // Joiners pass on what they get from the founder, so its upload carries the model about once.
     let mbit = match originals.is_some_and(|files| files.hub.is_some()) {
@@ -58,7 +58,7 @@ pub(super) fn late_join(
     round_bytes: u64,
 ) -> (u64, f64) {
     let (interval, rounds) = (plan.shared.storage.snapshot_rounds, rounds.unwrap_or(u64::MAX));
-    let snapshot = 4 * plan.architecture().agreed_layout(&plan.training).total as u64 * u64::from(rounds > interval);
+    let snapshot = 4 * plan.model.agreed_layout(&plan.training).total as u64 * u64::from(rounds > interval);
     let bytes = snapshot + round_bytes.saturating_mul(interval.min(rounds)) / 2;
     let (start_bytes, start_secs) = plan.from.as_ref().map_or((0, 0.0), |_| download(plan, line));
     let mbit = line.down_mbit.min(line.up_mbit * (members - 1).max(1) as f64);

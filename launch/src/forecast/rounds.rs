@@ -212,8 +212,7 @@ impl<'a> Sizing<'a> {
 
     /// Returns the tokens whose passes take as many operations as one step of Muon.
     fn muon_tokens(&self) -> f64 {
-        self.plan.workload().muon_operations()
-            / self.plan.architecture().flops_per_token_at(self.plan.training.seq_len) as f64
+        self.plan.workload().muon_operations() / self.plan.model.flops_per_token_at(self.plan.training.seq_len) as f64
     }
 
     /// Returns the rounds with at least this batch that reach a loss soonest. If all exceed the members' limit on traffic,

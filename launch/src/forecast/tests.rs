@@ -116,7 +116,7 @@ fn the_whole_time_has_the_download_the_round_trips_and_the_end() {
     assert!((333.0..345.0).contains(&alone), "{alone}");
 
     plan.from = Some("absent".into());
-    let bits = 32.0 * plan.architecture().param_count() as f64;
+    let bits = 32.0 * plan.model.param_count() as f64;
     let download = secs(&plan, 2, 0.0).0 - near;
     assert!((1.0..1.2).contains(&(download / (bits / 20e6))), "{download}");
     assert!(secs(&plan, 1, 0.0).1.start_secs < 10.0, "the founder has the model");

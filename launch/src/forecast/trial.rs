@@ -49,13 +49,13 @@ impl Trial {
         });
         training.batch_sequences = (sequences / at_once).max(1) * at_once;
         (training.micro_batch, training.max_inner_steps) = (Some(at_once), steps);
-        let params = match (outline, training.lora) {
-            (Some(outline), _) => {
-                let random = heavy_tailed(outline.param_count(), 0).into_iter();
+        let params = match (work.model.decoder(), training.lora) {
+            (Ok(shape), Some(lora)) => init_adapters(shape, lora, training.init_seed),
+            (Ok(shape), None) => init_flat(shape, training.init_seed),
+            (Err(_), _) => {
+                let random = heavy_tailed(work.model.param_count(), 0).into_iter();
                 random.map(|sign| GRAPH_WEIGHTS.copysign(sign)).collect()
             }
-            (None, Some(lora)) => init_adapters(&work.model.shape(), lora, training.init_seed),
-            (None, None) => init_flat(&work.model.shape(), training.init_seed),
         };
         Self {
             work,
@@ -74,20 +74,20 @@ impl Trial {
         let free = || gpu_info(device).map(|gpu| gpu.free);
         let free_before = free();
         let mut least_free = free_before;
-        let (training, shape) = (&self.work.training, self.work.model.shape());
+        let (training, shape) = (&self.work.training, &self.work.model);
         let mut model = match (&self.work.graph, training.lora) {
             (Some(graph), _) => sandboxed(graph, training.batch_sequences, &placement, threads, PATIENCE)?,
             (None, Some(lora)) => {
-                let frozen = FrozenModel::random(&shape, self.work.file_bytes());
+                let frozen = FrozenModel::random(shape.decoder()?, self.work.file_bytes());
                 let placement = within_main_memory(&self.work.model, training, placement);
-                Model::adapting(&shape, lora, &frozen, training.precision, placement)?
+                Model::adapting(shape.decoder()?, lora, &frozen, training.precision, placement)?
             }
-            (None, None) => Model::new(&shape, placement)?,
+            (None, None) => Model::new(shape.decoder()?, placement)?,
         };
         model.load_flat(&self.params)?;
         let tokens = |step, row| {
             let bytes = sequence((0, step, row), training.seq_len + 1).into_iter();
-            Vec::from_iter(bytes.map(|byte| byte % shape.vocab_size as u32))
+            Vec::from_iter(bytes.map(|byte| byte % shape.vocab_size() as u32))
         };
         let mut times = vec![Instant::now()];
         let inputs = RoundInputs {

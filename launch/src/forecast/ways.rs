@@ -52,7 +52,7 @@ impl Way {
             let mut training = plan.training.clone();
             let chunk = training.compression.chunk;
             training.compression.k = k.min(chunk);
-            let codec = codec_of(&plan.architecture(), &training)?;
+            let codec = codec_of(&plan.model, &training)?;
             ways.extend(Self::whole(&codec, machine, members));
             for sum_k in [chunk / 2, chunk / 4] {
                 let mut scale = ScaleConfig::default();

@@ -85,7 +85,7 @@ impl Contest {
     fn of(wish: &Wish, subject: Subject) -> Self {
         Self {
             wish: wish.clone(),
-            vocab_size: subject.plan.model.vocab_size,
+            vocab_size: subject.plan.model.vocab_size(),
             text: subject.text,
             efficiency: None,
         }
@@ -311,7 +311,7 @@ fn contest_with(
     };
     let contest = Contest {
         wish: Wish::for_days(days, members, plan.is_open),
-        vocab_size: plan.model.vocab_size,
+        vocab_size: plan.model.vocab_size(),
         text: TextFacts::of_size(text_tokens, plan.training.seq_len),
         efficiency: expected.tokens_per_sec.map(|speed| speed * token_secs),
     };

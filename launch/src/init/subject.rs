@@ -8,6 +8,7 @@ use observer::folders::cache_home;
 use observer::output::{count, usage};
 use toml::Table;
 use tracing::subscriber::{NoSubscriber, with_default};
+use trainer::architecture::Architecture;
 use trainer::checkpoint::is_captured;
 use trainer::checkpoint::sample::WeightSample;
 use trainer::config::{LoraConfig, ModelConfig};
@@ -94,10 +95,12 @@ impl Subject {
             folder => {
                 sets.extend((!folder.as_deref().is_some_and(is_captured)).then(|| ANY_CONTEXT.to_owned()));
                 let mut plan = RunPlan::parse(&file.to_string(), &sets, Path::new("."))?;
-                if let Some(context) = extended_context(&plan, &text, most) {
+                if let Some(context) = extended_context(&plan, &text, most)
+                    && let Architecture::Decoder(model) = &mut plan.model
+                {
                     let why = "Longer than the model has learned so far, so that the conversations fit.";
                     file.add("model.max_seq_len", &context, why);
-                    plan.model.max_seq_len = context;
+                    model.max_seq_len = context;
                 }
                 // Without the weights, the learning rate would be a guess.
                 let sample = folder.as_deref().map(WeightSample::read).transpose();
@@ -173,7 +176,7 @@ impl Subject {
 /// Returns the context to which a trained model of bytes must grow to hold the conversations of `text`. Pretraining gives such
 /// a model a context of about fifty words.
 fn extended_context(plan: &RunPlan, text: &TextFacts, most: u64) -> Option<usize> {
-    let can_grow = plan.from.is_some() && plan.graph().is_none() && plan.model.family.has_rope();
+    let can_grow = plan.from.is_some() && plan.model.decoder().is_ok_and(|model| model.family.has_rope());
     if !can_grow || plan.tokenizer != Vocabulary::bytes() {
         return None;
     }
@@ -185,11 +188,11 @@ fn extended_context(plan: &RunPlan, text: &TextFacts, most: u64) -> Option<usize
     // The survey with the final context reports any error.
     text.survey(&options, most).ok()?;
     let (context, _) = text.context?;
-    (context > plan.model.max_seq_len).then_some(context)
+    (context > plan.model.context()).then_some(context)
 }
 
 fn longest_context(plan: &RunPlan) -> usize {
-    let of_model = plan.from.as_ref().map(|_| plan.model.max_seq_len);
+    let of_model = plan.from.as_ref().map(|_| plan.model.context());
     of_model.map_or(LONGEST_CONTEXT, |most| most.min(LONGEST_CONTEXT))
 }
 

@@ -14,8 +14,8 @@ use gradient_verify::proof::{Identity, shape_of};
 use observer::output::usage;
 use observer::peer_dir::{DirArg, PeerDir};
 use tch::Device;
+use trainer::architecture::Architecture;
 use trainer::checkpoint::{Dtype, model_root_with};
-use trainer::config::ModelConfig;
 use trainer::model::{Layout, Model};
 
 use crate::device::model_for_inference;
@@ -48,7 +48,7 @@ pub struct ModelArgs {
 
 /// A model with its vocabulary.
 pub struct LoadedModel {
-    pub config: ModelConfig,
+    pub architecture: Architecture,
     /// All parameters, tensor after tensor in the order of [`Layout`].
     pub params: Vec<f32>,
     /// The smallest type in which the parameters can be written without loss.
@@ -68,10 +68,12 @@ impl LoadedModel {
     }
 
     /// Reduces the model's maximum sequence length to `tokens`, which saves memory: `config.json` may allow 100,000 tokens, and the tables for rotary
-    /// position embeddings cover the maximum length. A model with learned positions stays as it is, because its positions are parameters.
+    /// position embeddings cover the maximum length. A model with learned positions stays as it is, because its positions are parameters, and so does a graph.
     pub fn for_tokens(mut self, tokens: usize) -> Self {
-        if self.config.family.has_rope() {
-            self.config.max_seq_len = self.config.max_seq_len.min(tokens.max(2));
+        if let Architecture::Decoder(config) = &mut self.architecture
+            && config.family.has_rope()
+        {
+            config.max_seq_len = config.max_seq_len.min(tokens.max(2));
         }
         self
     }
@@ -82,21 +84,24 @@ impl LoadedModel {
     /// # Errors
     /// The device has too little memory.
     pub fn writer(&self, device: Device) -> Result<Model> {
-        let mut model = model_for_inference(&self.config, device)?;
-        model.exclude(self.vocabulary.ids_without_text(self.config.vocab_size));
+        let mut model = model_for_inference(self.architecture.decoder()?, device)?;
+        model.exclude(self.vocabulary.ids_without_text(self.architecture.vocab_size()));
         Ok(model)
     }
 
     /// Returns the identity by which proofs name the model.
-    pub fn identity(&self) -> Identity {
+    ///
+    /// # Errors
+    /// The model is captured.
+    pub fn identity(&self) -> Result<Identity> {
         // This model root covers only the parameters. The model root in a run's records may also cover the outer momentum, which an exported model
         // does not have.
-        Identity {
-            model_root: Hash(model_root_with(&Layout::new(&self.config), &self.params, 1)),
-            shape: shape_of(&self.config),
+        Ok(Identity {
+            model_root: Hash(model_root_with(&self.architecture.layout(), &self.params, 1)),
+            shape: shape_of(self.architecture.decoder()?),
             tokenizer: self.vocabulary.hash(),
             round: self.version.map(|version| (version.branch, version.round)),
-        }
+        })
     }
 
     /// Opens a peer's current model. If the run trains adapters, they are merged into the model that it started from.
@@ -113,7 +118,7 @@ impl LoadedModel {
         let (mut params, version) = load_model(dir, &with_stored_outer_state(dir, Layout::new(&config)))?;
         params.truncate(config.param_count());
         Ok(Self {
-            config,
+            architecture: Architecture::Decoder(config),
             params,
             dtype: Dtype::F32,
             vocabulary: datasets::Vocabulary::of_dataset(&dir.data(), &settings.data.tokenizer)

@@ -144,10 +144,10 @@ impl StartModel {
     /// # Errors
     /// A file is missing or damaged.
     pub fn open(&self, dir: &PeerDir) -> Result<StoredModel> {
-        let shape = self.architecture.shape();
+        let shape = self.architecture.decoder()?;
         let (stored, place) = match self.is_published {
-            true => (StoredModel::of_files(&shape, &self.paths(dir)), folder(dir)),
-            false => (StoredModel::of_snapshot(&shape, &dir.start_model()), dir.start_model()),
+            true => (StoredModel::of_files(shape, &self.paths(dir)), folder(dir)),
+            false => (StoredModel::of_snapshot(shape, &dir.start_model()), dir.start_model()),
         };
         let stored = stored.context(PROBLEM)?;
         must_have_root(Hash(stored.root().context(PROBLEM)?), self.root, &place)?;
@@ -165,7 +165,7 @@ impl StartModel {
         }
         let params = match self.architecture.outline() {
             Some(outline) => import_parameters(&folder(dir), &*read_graph(dir, outline)?).context(PROBLEM)?,
-            None => import_weights(&self.architecture.shape(), &self.paths(dir)).context(PROBLEM)?,
+            None => import_weights(self.architecture.decoder()?, &self.paths(dir)).context(PROBLEM)?,
         };
         with_root(params, &layout, self.root, &folder(dir))
     }

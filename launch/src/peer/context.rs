@@ -19,7 +19,7 @@ use trainer::aggregate::Weighted;
 use trainer::architecture::Architecture;
 use trainer::checkpoint;
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec};
-use trainer::config::{ModelConfig, TrainingConfig};
+use trainer::config::TrainingConfig;
 use trainer::graph::Graph;
 use trainer::model::{FrozenModel, Layout, Model, init_adapters, init_flat};
 use trainer::placement::Placement;
@@ -42,8 +42,6 @@ pub type ReadShards<'a> = &'a dyn Fn(&RecordWithShards) -> Result<RecordWithShar
 pub struct RunContext {
     /// The configuration in `run.toml`. [`Self::settings`] gives that of a round, with its amendments.
     pub config: RunConfig,
-    /// The decoder's shape, or only a stand-in if the model is captured. [`Self::architecture`] is true of both.
-    pub model: ModelConfig,
     /// The first training settings.
     pub training: TrainingConfig,
     /// The position of each tensor in the trained parameters. In a run with LoRA, these are the adapters.
@@ -113,7 +111,6 @@ impl RunContext {
             agreed: model.agreed_layout(&training),
             codec: codec_of(&model, &training)?,
             config,
-            model: model.shape(),
             graph: model.outline().map(|outline| read_graph(dir, outline)).transpose()?,
             architecture: model,
             training,
@@ -216,7 +213,7 @@ impl RunContext {
     /// The file of the start model is missing or was changed.
     pub fn genesis(&self) -> Result<Vec<f32>> {
         let mut agreed = match self.training.lora {
-            Some(lora) => init_adapters(&self.model, lora, self.training.init_seed),
+            Some(lora) => init_adapters(self.architecture.decoder()?, lora, self.training.init_seed),
             None => self.start_parameters()?,
         };
         agreed.resize(self.agreed.total, 0.0);
@@ -226,7 +223,7 @@ impl RunContext {
     fn start_parameters(&self) -> Result<Vec<f32>> {
         match &self.start_model {
             Some(start) => start.load(&self.dir),
-            None => Ok(init_flat(&self.model, self.training.init_seed)),
+            None => Ok(init_flat(self.architecture.decoder()?, self.training.init_seed)),
         }
     }
 
@@ -248,11 +245,11 @@ impl RunContext {
             );
         }
         let Some((lora, frozen)) = self.training.lora.zip(self.frozen()?) else {
-            return Ok(Model::new(&self.model, placement)?);
+            return Ok(Model::new(self.architecture.decoder()?, placement)?);
         };
         let placement = within_main_memory(&self.architecture, &self.training, placement.into());
         Ok(Model::adapting(
-            &self.model,
+            self.architecture.decoder()?,
             lora,
             &frozen,
             self.training.precision,

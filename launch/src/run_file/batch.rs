@@ -89,9 +89,9 @@ impl Workload {
 
     /// Returns the model's width. A captured model is taken to be as wide as a usual decoder of its size.
     pub fn width(&self) -> f64 {
-        match self.graph {
-            Some(_) => 1.5 * (self.param_count() as f64).cbrt(),
-            None => self.model.shape().dim as f64,
+        match &self.model {
+            Architecture::Decoder(config) => config.dim as f64,
+            Architecture::Graph(_) => 1.5 * (self.param_count() as f64).cbrt(),
         }
     }
 
@@ -112,13 +112,13 @@ impl RunPlan {
         let files = frozen.and_then(|from| hub::weights_in(from).ok());
         Workload {
             frozen_file_bytes: files.and_then(|files| files.iter().map(|file| Some(file.metadata().ok()?.len())).sum()),
-            ..Workload::new(self.architecture(), self.graph(), &self.training)
+            ..Workload::new(self.model.clone(), self.graph(), &self.training)
         }
     }
 
     /// Returns the advice to take a larger batch, if Muon needs a large share of each step.
     pub(crate) fn batch_advice(&self) -> Option<String> {
-        let (model, training) = (self.architecture(), &self.training);
+        let (model, training) = (&self.model, &self.training);
         let muon = self.workload().muon_operations();
         let sequence = model.flops_per_token_at(training.seq_len) as f64 * training.seq_len as f64;
         let share = muon / (muon + sequence * training.batch_sequences as f64);

@@ -6,8 +6,9 @@ use std::sync::{Arc, Once};
 use anyhow::Result;
 use datasets::Vocabulary;
 use observer::output::usage;
+use trainer::architecture::Architecture;
 use trainer::checkpoint::{import_graph, is_captured};
-use trainer::config::{LoraConfig, ModelConfig, TrainingConfig};
+use trainer::config::{LoraConfig, TrainingConfig};
 use trainer::graph::{Graph, Outline};
 
 use super::settings::ModelSettings;
@@ -80,10 +81,10 @@ pub(super) fn default_vocabulary(outline: &Outline) -> Result<Vocabulary> {
     }
 }
 
-/// Checks that the graph has a row for each token, and returns its stand-in.
-pub(super) fn shape_of(outline: &Outline, tokenizer: &Vocabulary) -> Result<ModelConfig> {
+/// Checks that the graph has a row for each token, and returns its architecture.
+pub(super) fn shape_of(outline: &Outline, tokenizer: &Vocabulary) -> Result<Architecture> {
     match outline.vocab_size >= tokenizer.size() {
-        true => Ok(outline.stand_in()),
+        true => Ok(Architecture::Graph(outline.clone())),
         false => Err(usage(format!(
             "tokenizer = \"{}\": it has {} tokens, and the captured model has {}; give the model more, or name another tokenizer",
             tokenizer.name(),

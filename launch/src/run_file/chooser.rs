@@ -51,7 +51,7 @@ impl RunPlan {
     pub(super) fn choose_settings(&mut self, has_validators: bool) -> Result<()> {
         self.choose_basics();
         self.choose_for_start_model();
-        self.architecture().validate(&self.training).map_err(usage)?;
+        self.model.validate(&self.training).map_err(usage)?;
         must_have_base(&self.training, self.from.is_some() || self.predecessor.is_some())?;
         must_be_auditable(&self.training, self.shared.verification.audit_permille)?;
         self.choose_rounds()?;
@@ -185,7 +185,7 @@ impl RunPlan {
 
     /// Chooses the settings for sums by slice, and checks those that the run file names.
     fn choose_slices(&mut self) -> Result<()> {
-        let params = self.architecture().trained_layout(&self.training).total;
+        let params = self.model.trained_layout(&self.training).total;
         let Ok(codec) = AnyCodec::new(params, &self.training.compression) else {
             return Ok(());
         };
@@ -238,7 +238,7 @@ impl RunPlan {
             (Algorithm::Sparse, CodecKind::Dense | CodecKind::Int8) => (1.0, "The model moves by the mean update."),
             (Algorithm::Sparse, CodecKind::Sparse) => (sparse_lr, "Updates with fewer values need a higher rate."),
         };
-        let best = self.training.best_optimizer(&self.model);
+        let best = self.training.best_optimizer(self.model.vocab_size());
         choose! { self:
             training.outer_lr = outer_lr, why;
             training.compression.beta = beta, "The sparse codec keeps this much of what a member has not sent.";
@@ -253,7 +253,7 @@ impl RunPlan {
 
     /// Records what a round costs in time, operations and bytes.
     fn choose_costs(&mut self) -> Result<()> {
-        let (model, secs) = (self.architecture(), self.shared.timing.collect_secs.clamp(1.0, 1e6));
+        let (model, secs) = (self.model.clone(), self.shared.timing.collect_secs.clamp(1.0, 1e6));
         let longest = codec_of(&model, &self.training)?.max_total_bytes();
         choose! { self:
             rewards.nominal_round_secs = secs.ceil() as u64, "As long as collect_secs.";
@@ -273,7 +273,7 @@ impl RunPlan {
         // The audits of validators follow other economics, and they fetch every opening, so a sample matters more.
         let objection = Economics::of(&later, &self.shared.rewards, self.assumed).objection();
         let could_sample = self.leaves_with(later.verdict_rounds)?.is_some() && (has_validators || objection.is_none());
-        let model = self.architecture();
+        let model = self.model.clone();
         let (steps, vesting) = (self.shared.membership.max_quota, self.shared.rewards.vesting_rounds);
         let (max_distance, trace_bound) =
             audit_bounds(&model.as_audited(&self.training), model.param_count(), steps as f64);

@@ -13,7 +13,8 @@ use coordinatorless::types::PeerId;
 use datasets::Vocabulary;
 use observer::output::usage;
 use toml::{Table, Value};
-use trainer::config::{ModelConfig, TrainingConfig};
+use trainer::architecture::Architecture;
+use trainer::config::TrainingConfig;
 use trainer::graph::Graph;
 
 use super::stewards::{BARRED, STEWARDS, WAIT, list};
@@ -70,8 +71,7 @@ const UNDER_FIRST_MOMENTUM: [&str; 7] = [
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Inherited {
     pub predecessor: Predecessor,
-    /// The decoder's shape, or the stand-in of `graph`.
-    pub model: ModelConfig,
+    pub model: Architecture,
     pub graph: Option<Arc<Graph>>,
     pub tokenizer: Vocabulary,
     /// The table `[training]` in force, with rounds and tokens counted from the start of the first run.

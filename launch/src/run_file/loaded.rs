@@ -7,7 +7,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use datasets::Vocabulary;
 use observer::output::usage;
-use trainer::config::ModelConfig;
+use trainer::architecture::Architecture;
 use trainer::graph::Graph;
 
 use super::captured;
@@ -21,7 +21,7 @@ use crate::model::capturing;
 /// The fields of a plan that follow from the model's files.
 #[derive(Clone)]
 pub(super) struct RunModel {
-    pub shape: ModelConfig,
+    pub shape: Architecture,
     pub graph: Option<Arc<Graph>>,
     pub tokenizer: Vocabulary,
     pub from: Option<PathBuf>,
@@ -38,7 +38,9 @@ impl RunModel {
             Some(inherited) => Self::of_predecessor(file, inherited)?,
             None => Self::named_in(file)?,
         };
-        model::warn_of_forced_tokenizer(&loaded.shape, &loaded.tokenizer);
+        if let Ok(decoder) = loaded.shape.decoder() {
+            model::warn_of_forced_tokenizer(decoder, &loaded.tokenizer);
+        }
         Ok(loaded)
     }
 
@@ -68,7 +70,8 @@ impl RunModel {
 
         let shape = match outline {
             Some(outline) => captured::shape_of(outline, &tokenizer)?,
-            None => model::model_of(&settings.model, &tokenizer, training.seq_len, from.as_deref())?,
+            None => model::model_of(&settings.model, &tokenizer, training.seq_len, from.as_deref())
+                .map(Architecture::Decoder)?,
         };
         let adapters = captured::adapters(training, graph.as_deref());
         Ok(Self {
@@ -86,14 +89,19 @@ impl RunModel {
             inherited.must_read_alike(name, &vocabulary(name, folder, "tokenizer")?)?;
         }
         let tokenizer = model::as_prepared(inherited.tokenizer.clone(), &settings.text, folder, None);
-        let shape = match &inherited.graph {
-            Some(_) if settings.model != ModelSettings::default() => {
+        let shape = match &inherited.model {
+            Architecture::Graph(_) if settings.model != ModelSettings::default() => {
                 return Err(usage(
                     "model: with --continue, the run keeps its predecessor's captured model; leave the model out",
                 ));
             }
-            Some(graph) => captured::shape_of(graph.outline(), &tokenizer)?,
-            None => model::continued(&settings.model, &inherited.model, &tokenizer, settings.training.seq_len)?,
+            Architecture::Graph(outline) => captured::shape_of(outline, &tokenizer)?,
+            Architecture::Decoder(before) => Architecture::Decoder(model::continued(
+                &settings.model,
+                before,
+                &tokenizer,
+                settings.training.seq_len,
+            )?),
         };
         Ok(Self {
             shape,

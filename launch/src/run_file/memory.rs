@@ -20,7 +20,8 @@ fn round_bytes(model: &Architecture, training: &TrainingConfig) -> [u64; 2] {
     let round = model.memory(&frugal(training));
     let in_files = training
         .lora
-        .map(|_| round.reading_files(&model.shape(), training, usual_file_bytes(model), true));
+        .and(model.decoder().ok())
+        .map(|shape| round.reading_files(shape, training, usual_file_bytes(model), true));
     [round.total(), in_files.unwrap_or(round).total()]
 }
 

@@ -56,12 +56,12 @@ pub(super) fn vocabulary_of_model(path: &Path) -> Result<Vocabulary> {
 /// Leaves out added tokens that only the files beside `tokenizer.json` name, if the model in `from` has no rows for them.
 /// Many folders name a token for padding that their model lacks.
 pub(super) fn within_model(tokenizer: Vocabulary, from: Option<&Path>, outline: Option<&Outline>) -> Vocabulary {
-    match from.and_then(|path| {
-        outline
-            .map(Outline::stand_in)
-            .or_else(|| checkpoint::model_config(path).ok())
-    }) {
-        Some(model) if tokenizer.size() > model.vocab_size => below(&tokenizer, model.vocab_size).unwrap_or(tokenizer),
+    let rows = |path| match outline {
+        Some(outline) => Some(outline.vocab_size),
+        None => Some(checkpoint::model_config(path).ok()?.vocab_size),
+    };
+    match from.and_then(rows) {
+        Some(rows) if tokenizer.size() > rows => below(&tokenizer, rows).unwrap_or(tokenizer),
         _ => tokenizer,
     }
 }
@@ -286,8 +286,9 @@ mod tests {
     #[test]
     fn a_preset_can_be_changed_value_by_value() {
         let plan = parse("model = \"demo\"", &["model.dim=64", "model.heads=2"]).unwrap();
+        let model = plan.model.decoder().unwrap();
         assert_eq!(
-            (plan.model.dim, plan.model.kv_heads, plan.model.layers),
+            (model.dim, model.kv_heads, model.layers),
             (64, 2, ModelConfig::demo().layers)
         );
     }
@@ -295,10 +296,8 @@ mod tests {
     #[test]
     fn presets_go_by_name_take_the_tokenizers_vocabulary_and_tell_their_size() {
         let plan = parse("tokenizer = \"gpt2\"\n[model]\npreset = \"135m\"\nlayers = 2", &[]).unwrap();
-        assert_eq!(
-            (plan.model.dim, plan.model.layers, plan.model.vocab_size),
-            (576, 2, 50_257)
-        );
+        let model = plan.model.decoder().unwrap();
+        assert_eq!((model.dim, model.layers, model.vocab_size), (576, 2, 50_257));
         let message = parse("model = \"5m\"", &[]).unwrap().size();
         assert!(
             message.contains("5,230,336 parameters") && message.contains("million operations per token"),
@@ -314,10 +313,11 @@ mod tests {
             ("preset = \"1b\"\nlayers = 1", Family::Llama),
         ] {
             let plan = parse(&format!("[model]\n{text}"), &[]).unwrap();
-            assert_eq!(plan.model.family, family);
-            let table = Table::try_from(&plan.model).unwrap();
+            let model = plan.model.decoder().unwrap();
+            assert_eq!(model.family, family);
+            let table = Table::try_from(model).unwrap();
             let again: ModelConfig = table.to_string().parse::<Table>().unwrap().try_into().unwrap();
-            assert_eq!(again, plan.model);
+            assert_eq!(&again, model);
         }
     }
 }

@@ -16,14 +16,14 @@ impl RunPlan {
             (None, Some(_)) => "trains it as a new one, because its weights look random",
             (None, None) => "trains it from random weights",
         };
-        let model = self.architecture();
-        let audits = memory_for_audits(&model, &self.training).map_or(String::new(), |bytes| {
+        let model = &self.model;
+        let audits = memory_for_audits(model, &self.training).map_or(String::new(), |bytes| {
             format!(", and takes {} more for audits if that is free", Bytes(bytes))
         });
         format!(
             "The model has {} parameters, and the run {what}. That needs about {} of memory on a CPU{audits}.",
             thousands(self.param_count() as u64),
-            Bytes(memory_of(&model, &self.training))
+            Bytes(memory_of(model, &self.training))
         )
     }
 

@@ -77,7 +77,7 @@ fn a_successor_takes_over_once_the_last_model_is_saved() {
     fs::write(home.join("empty.toml"), "").unwrap();
     succeeds(home, &train("lora").replace("run.toml", "empty.toml"));
     let merged = murmur::model::source::LoadedModel::of_path(&home.join("expected/merged"), "").unwrap();
-    let layout = trainer::model::Layout::new(&merged.config);
+    let layout = merged.architecture.layout();
     let start = trainer::checkpoint::load(&home.join("after-lora/start.safetensors"), &layout).unwrap();
     assert!(start == merged.params);
 }
@@ -101,7 +101,8 @@ fn a_stored_round_is_trained_today_as_the_release_trained_it() {
 fn stored_settings_keep_their_meaning() {
     let home = unpack("protocol-15");
     let dir = PeerDir::new(home.path().join("a"));
-    let RunContext { model, training, .. } = RunContext::open(dir.agreed_config().unwrap(), &dir, 1).unwrap();
+    let context = RunContext::open(dir.agreed_config().unwrap(), &dir, 1).unwrap();
+    let (model, training) = (context.architecture().decoder().unwrap(), &context.training);
     let expected = ModelConfig {
         family: Family::Llama,
         vocab_size: 256,
@@ -117,7 +118,7 @@ fn stored_settings_keep_their_meaning() {
         norm_eps: 1e-5,
         tied_embeddings: true,
     };
-    assert_eq!(model, expected);
+    assert_eq!(*model, expected);
     let expected = TrainingConfig {
         algorithm: Algorithm::Sparse,
         optimizer: OptimizerConfig {
@@ -171,7 +172,7 @@ fn stored_settings_keep_their_meaning() {
         rule: AggregationRule::Agreement,
         lora: None,
     };
-    assert_eq!(training, expected);
+    assert_eq!(*training, expected);
 }
 
 #[test]

@@ -97,7 +97,7 @@ fn a_successor_with_a_longer_context_goes_on_where_its_predecessor_ended() {
     let said = succeeds(home, &format!("{next} --rounds 1"));
     assert!(said.contains("training.seq_len from 32 to 512"), "{said}");
     let (first, second) = (context(home, "first"), assert_succeeds(home, "second", "first"));
-    assert_eq!(second.model.max_seq_len, 512);
+    assert_eq!(second.architecture().context(), 512);
     // The rounds after the last training do not count.
     assert_eq!(
         second.training.outer_lr_and_beta(1),
@@ -145,7 +145,10 @@ fn a_successor_with_a_longer_context_goes_on_where_its_predecessor_ended() {
     assert_stored_successor_is_right(home, &third.config);
     assert_eq!(third.training.outer_lr_and_beta(1), first.training.outer_lr_and_beta(7));
     assert_eq!(third.training.optimizer, second.training.optimizer);
-    assert_eq!((&third.model, &third.config.data), (&second.model, &second.config.data));
+    assert_eq!(
+        (third.architecture(), &third.config.data),
+        (second.architecture(), &second.config.data)
+    );
     // The predecessor may go on afterwards.
     succeeds(home, &format!("{next} --rounds 3"));
     let checked = report(home, "ledger verify --dir third --predecessor second");

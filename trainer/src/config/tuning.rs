@@ -1,6 +1,6 @@
 //! The settings that suit a run with the sparse codec. `launch/lab/results/learning.md` has the measurements.
 
-use super::{InnerState, ModelConfig, OptimizerConfig, OptimizerKind, RampConfig, TrainingConfig};
+use super::{InnerState, OptimizerConfig, OptimizerKind, RampConfig, TrainingConfig};
 
 /// From this many rounds on, a run counts as long.
 const LONG_RUN: u64 = 240;
@@ -15,10 +15,10 @@ impl TrainingConfig {
     /// of a contribution. A token of average frequency has a gradient of about `1 / sqrt(tokens_per_step * vocab_size)`.
     /// With an eps of `sqrt(12.5)` times that, rare tokens move in proportion to their gradient. A higher rate makes up
     /// for the smaller steps.
-    pub fn best_optimizer(&self, model: &ModelConfig) -> OptimizerConfig {
+    pub fn best_optimizer(&self, vocab_size: usize) -> OptimizerConfig {
         let mut best = self.optimizer.clone();
         if self.compression.codec().is_sparse() && best.state == InnerState::Reset && best.kind != OptimizerKind::Sgd {
-            best.embedding_eps = Some((12.5 / (self.tokens_per_step() as f64 * model.vocab_size as f64)).sqrt());
+            best.embedding_eps = Some((12.5 / (self.tokens_per_step() as f64 * vocab_size as f64)).sqrt());
             best.embedding_lr_ratio = Some(3.0);
             best.weight_decay = 0.03;
             best.ramp = Some(RampConfig::default());

@@ -29,7 +29,7 @@ pub(super) fn lead(
     if let Some(params) = inputs.params {
         model.load_flat(params)?;
     }
-    let (vocab_size, (sums, _)) = (model.config().vocab_size, weight_sums(model.layout()));
+    let (vocab_size, (sums, _)) = (model.vocab_size(), weight_sums(model.layout()));
     let state_len = match training.optimizer.state {
         InnerState::Carry => Optimizer::state_len(&training.optimizer, model.layout()),
         InnerState::Reset => 0,

@@ -6,21 +6,10 @@ use tch::{Device, Kind, TchError, Tensor};
 
 use super::engine::Engine;
 use super::{Layout, Model, ModelError};
-use crate::config::{ModelConfig, Precision};
+use crate::config::Precision;
 use crate::graph::wire::{Request, receive_into};
 use crate::graph::{Batch, Cache, Graph, Group, Interpreter, Outline, Sandbox, Worker};
 use crate::placement::Placement;
-
-impl Outline {
-    /// Returns a decoder's shape that stands in for the graph. Only `vocab_size` and `max_seq_len` are true of it.
-    pub fn stand_in(&self) -> ModelConfig {
-        ModelConfig {
-            vocab_size: self.vocab_size,
-            max_seq_len: self.seq_len,
-            ..ModelConfig::demo()
-        }
-    }
-}
 
 impl Layout {
     /// Returns a layout with one tensor for each group. Snapshots have it, so that no name from a stranger enters them.
@@ -83,7 +72,7 @@ impl Model {
     fn with_engine(graph: &Graph, engine: Engine, placement: Placement) -> Result<Self, ModelError> {
         let layout = Layout::of_graph(graph);
         Ok(Self {
-            config: graph.outline().stand_in(),
+            config: None,
             flat: placement.zeros(layout.total, Kind::Float)?,
             layout,
             placement,
@@ -173,7 +162,7 @@ impl Model {
         from: usize,
         precision: Precision,
     ) -> Result<Tensor, TchError> {
-        let (rows, vocab) = (tokens.len() - from, self.config.vocab_size);
+        let (rows, vocab) = (tokens.len() - from, self.vocab_size());
         let Some(interpreter) = self.interpreter() else {
             let cached = cache.replace_text(tokens, from);
             let (request, mut logits) = (

@@ -68,7 +68,7 @@ fn gradient(model: &mut Model) -> Result<tch::Tensor, TchError> {
         lora: Some(LORA),
         ..TrainingConfig::default()
     };
-    model.load_flat(&adapters(model.config())).unwrap();
+    model.load_flat(&adapters(model.decoder().unwrap())).unwrap();
     let batch = [vec![23, 1, 4, 1, 5], vec![9, 0, 6, 5, 3]];
     Ok(Gradients::new(model, &training)?.compute(model, &batch)?.1.copy())
 }

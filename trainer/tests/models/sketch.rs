@@ -45,8 +45,8 @@ fn with_inputs<R>(params: &[f32], batch: &[Vec<u32>], train: impl FnOnce(RoundIn
 
 /// Returns the sketch of a round's last step.
 fn sketch(models: Vec<Model>, training: &TrainingConfig, batch: &[Vec<u32>]) -> Sketch {
-    let mut params = init_flat(models[0].config(), 1);
-    params.truncate(Layout::trained(models[0].config(), training).total);
+    let mut params = init_flat(models[0].decoder().unwrap(), 1);
+    params.truncate(Layout::trained(models[0].decoder().unwrap(), training).total);
     let mut replicas = Replicas::new(models, 1).unwrap();
     let (_, mut sketches) = with_inputs(&params, batch, |inputs| replicas.sketched_round(training, inputs)).unwrap();
     assert_eq!(sketches.len(), 2);

@@ -173,7 +173,7 @@ fn tokens_that_do_not_occur_hardly_move_with_the_best_optimizer() {
     for kind in [OptimizerKind::Muon, OptimizerKind::AdamW] {
         let mut training = training(kind, 8);
         let usual = drift(&training);
-        training.optimizer = training.best_optimizer(&tiny());
+        training.optimizer = training.best_optimizer(tiny().vocab_size);
         let best = drift(&training);
         assert!(usual > 0.8 && best < 0.3, "{kind:?}: {usual} {best}");
     }

@@ -614,7 +614,7 @@ fn as_real_runs(setting: &Setting) -> Arm {
         embedding_eps,
         embedding_lr_ratio,
         ..
-    } = best.best_optimizer(&ModelConfig::demo());
+    } = best.best_optimizer(ModelConfig::demo().vocab_size);
     let (eps, ratio) = (
         embedding_eps.unwrap_or_default(),
         embedding_lr_ratio.unwrap_or_default(),

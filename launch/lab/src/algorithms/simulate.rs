@@ -486,7 +486,7 @@ impl<'a> Run<'a> {
     }
 
     fn lost(&self, loss: f64) -> Option<String> {
-        let guess = (self.model.config().vocab_size as f64).ln();
+        let guess = (self.model.vocab_size() as f64).ln();
         let lost = loss.is_nan() || loss >= LOST * guess;
         lost.then(|| format!("held-out loss {loss:.2} after {} tokens", self.tokens))
     }

@@ -10,14 +10,14 @@ use trainer::model::{Model, init_flat};
 pub fn first_parameters(plan: &RunPlan) -> Result<Vec<f32>> {
     Ok(match plan.graph().zip(plan.from.as_ref()) {
         Some((graph, folder)) => import_parameters(folder, graph)?,
-        None => init_flat(&plan.model, plan.training.init_seed),
+        None => init_flat(plan.model.decoder()?, plan.training.init_seed),
     })
 }
 
 pub fn model_on(plan: &RunPlan, device: Device) -> Result<Model> {
     Ok(match plan.graph() {
         Some(graph) => Model::of_trusted_graph(graph.clone(), device)?,
-        None => Model::new(&plan.model, device)?,
+        None => Model::new(plan.model.decoder()?, device)?,
     })
 }
 

@@ -99,7 +99,7 @@ impl<'a> Trial<'a> {
             seed,
             has_sketches,
             bounds: plan.draft()?.verification,
-            codec: codec_of(&plan.architecture(), &plan.training)?,
+            codec: codec_of(&plan.model, &plan.training)?,
             round: 0,
             accumulator: vec![0.0; params.len()],
             params,

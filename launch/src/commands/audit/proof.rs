@@ -112,13 +112,13 @@ fn check(
     json: bool,
 ) -> Result<()> {
     let any = AnyModel::open_for_proof(source)?;
-    let context = any.learned_context().unwrap_or(any.loaded.config.max_seq_len);
+    let context = any.learned_context().unwrap_or(any.loaded.architecture.context());
     let mut loaded = any.loaded;
     let is_gguf = source.model.as_ref().is_some_and(|path| path.is_file());
     if is_gguf && !loaded.vocabulary.has_hash(proof.model.tokenizer) {
         loaded.vocabulary = loaded.vocabulary.as_released(true);
     }
-    let mut identity = loaded.identity();
+    let mut identity = loaded.identity()?;
     if loaded.vocabulary.has_hash(proof.model.tokenizer) {
         identity.tokenizer = proof.model.tokenizer;
     }
@@ -222,7 +222,10 @@ fn of_inference(args: &ProofArgs, device: Device, inference: &Inference, loaded:
     model.load_flat(&loaded.params)?;
     let bounds = Bounds::default();
     let mut checked = inference.check(&model, &bounds);
-    let has_padding = !loaded.vocabulary.ids_without_text(loaded.config.vocab_size).is_empty();
+    let has_padding = !loaded
+        .vocabulary
+        .ids_without_text(loaded.architecture.vocab_size())
+        .is_empty();
     if has_padding && !checked.as_ref().is_ok_and(|found| found.holds()) {
         // The release of protocol 8 also drew the token ids that have no text.
         model.exclude(Vec::new());
@@ -279,7 +282,7 @@ fn of_evaluation(
     let (known, benchmark) = inputs(args, source, evaluation, &loaded)?;
     let seed = args.seed();
     let loaded = loaded.for_tokens(there.iter().map(|(_, item)| item.input.tokens()).max().unwrap_or(0));
-    let mut model = model_for_inference(&loaded.config, device)?;
+    let mut model = model_for_inference(loaded.architecture.decoder()?, device)?;
     model.load_flat(&loaded.params)?;
     let tolerance = Tolerance::default();
     let found = evaluation.check(

@@ -90,11 +90,14 @@ impl Rounds {
         let free = || gpu_info(device).map(|gpu| gpu.free);
         release_gpu_cache();
         let (free_before, begun) = (free(), Instant::now());
-        let (mut model, mut auditor) = (Model::new(&plan.model, device)?, Model::new(&plan.model, Device::Cpu)?);
+        let (mut model, mut auditor) = (
+            Model::new(plan.model.decoder()?, device)?,
+            Model::new(plan.model.decoder()?, Device::Cpu)?,
+        );
         // The replay takes each batch in two pieces. So its sums have another order even if the CPU trains.
         let mut in_pieces = plan.training.clone();
         in_pieces.micro_batch = Some(in_pieces.batch_sequences / 2);
-        let mut params = init_flat(&plan.model, plan.training.init_seed);
+        let mut params = init_flat(plan.model.decoder()?, plan.training.init_seed);
         for number in 0..ROUNDS {
             let start = Instant::now();
             let claim = round(&mut model, &plan.training, &params, number)?;

@@ -65,7 +65,7 @@ impl AnyTask {
                 (result.to_string(), report, String::new())
             }
             Self::OpenEnded(OpenEnded::Scored(task)) => {
-                model.exclude(loaded.vocabulary.ids_without_text(loaded.config.vocab_size));
+                model.exclude(loaded.vocabulary.ids_without_text(loaded.architecture.vocab_size()));
                 let written = WrittenAnswers::of(model, &loaded.vocabulary, name, task)?;
                 model.exclude(Vec::new());
                 (written.to_string(), written.report(), written.lines(name))
@@ -86,7 +86,7 @@ fn asking<'a>(args: &'a EvalArgs, any: &'a AnyModel) -> Result<Asking<'a>> {
     Ok(Asking {
         model: &args.source,
         vocabulary: &any.loaded.vocabulary,
-        context: any.learned_context().unwrap_or(any.loaded.config.max_seq_len),
+        context: any.learned_context().unwrap_or(any.loaded.architecture.context()),
         chat: &args.chat,
         scorer: args.scoring.scorer()?,
         max_tokens: args.scoring.max_tokens.map(|tokens| tokens as usize),
@@ -157,9 +157,9 @@ pub(super) fn prove(args: &EvalArgs, device: Device, name: &str, source: &Source
     let OpenEnded::Scored(task) = asking(args, &any)?.read(name, source)? else {
         return Err(usage(format!("--prove: there is no score to prove. {PROSE}")));
     };
-    let identity = any.loaded.identity();
+    let identity = any.loaded.identity()?;
     let (mut model, loaded) = any.for_tokens(task.longest()).into_model(device)?;
-    model.exclude(loaded.vocabulary.ids_without_text(loaded.config.vocab_size));
+    model.exclude(loaded.vocabulary.ids_without_text(loaded.architecture.vocab_size()));
     let written = WrittenAnswers::of(&model, &loaded.vocabulary, name, &task)?;
     let statement = audit::score::statement(&model, source.hash()?, &task, &written.answers)?;
     let proof = proof::write(file, &identity, &Statement::Score(statement), &args.source)?;

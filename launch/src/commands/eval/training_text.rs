@@ -79,7 +79,7 @@ pub(super) fn measure(model: &ModelArgs, source: &Path, reading: Reading, device
     };
     let options = PrepareOptions {
         tokenizer: vocabulary.clone(),
-        seq_len: model.config().max_seq_len,
+        seq_len: model.context(),
         reading,
         ..PrepareOptions::default()
     };

@@ -294,7 +294,9 @@ fn fill(
     if let Some(start) = start {
         start.list_in(&mut config)?;
         if plan.training.lora.is_some() {
-            learned::warn_of_untrained_ends(dir, &plan.tokenizer, &plan.model, |rows| start.model.values(rows))?;
+            learned::warn_of_untrained_ends(dir, &plan.tokenizer, plan.model.decoder()?, |rows| {
+                start.model.values(rows)
+            })?;
         }
     }
     dir.write_own_settings(local)?;

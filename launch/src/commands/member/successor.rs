@@ -18,6 +18,7 @@ use observer::output::{Progress, count, quoted, thousands, usage};
 use observer::peer_dir::{PeerDir, is_in_use, write_whole};
 use observer::successor::Legacy;
 use toml::{Table, Value};
+use trainer::architecture::Architecture;
 use trainer::optimizer::learning_rate;
 
 use crate::ids::known_ids;
@@ -95,8 +96,8 @@ fn inherit(dir: &PeerDir, settings: &RunConfig, predecessor: Predecessor) -> Res
     Ok(Inherited {
         predecessor,
         training: stored_tables(&model, &training)?.1,
-        model: model.shape(),
         graph: model.outline().map(|outline| read_graph(dir, outline)).transpose()?,
+        model,
         tokenizer: Vocabulary::of_dataset(&dir.data(), &settings.data.tokenizer)?,
         end_tokens: settings.end_tokens(),
         stored: Table::try_from(settings)?,
@@ -121,7 +122,7 @@ fn inherit_protocol_8(dir: &PeerDir, settings: &protocol_8::Settings, predecesso
     }
     Ok(Inherited {
         predecessor,
-        model: model_of(&settings.model)?,
+        model: model_of(&settings.model).map(Architecture::Decoder)?,
         graph: None,
         tokenizer: Vocabulary::of_dataset(&dir.data(), &settings.data.tokenizer)?,
         training,
@@ -194,7 +195,7 @@ impl Source {
         ));
         let changes = self
             .inherited
-            .differences(&stored_tables(&plan.architecture(), &plan.training)?.1);
+            .differences(&stored_tables(&plan.model, &plan.training)?.1);
         if !changes.is_empty() {
             progress.line(&format!("It changes {}.", changes.join(", ")));
         }

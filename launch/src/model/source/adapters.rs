@@ -58,7 +58,10 @@ pub(super) fn open(folder: &Path, dir: &DirArg) -> Result<AnyModel> {
         }
     };
     match any.graph().map(|graph| (graph.lora(), Layout::of_graph(graph))) {
-        None => any.merge(peft.lora, peft.for_decoder(&any.loaded.config).map_err(refused)?),
+        None => any.merge(
+            peft.lora,
+            peft.for_decoder(any.loaded.architecture.decoder()?).map_err(refused)?,
+        )?,
         Some((lora, layout)) if lora == Some(peft.lora) => any.loaded.params = peft.values(&layout).map_err(refused)?,
         Some(_) => {
             return Err(usage(

@@ -41,7 +41,6 @@ use crate::trainer_config::trainer_of;
 const MODEL_CONFIG: &str = "config.json";
 
 pub(crate) struct AnyModel {
-    /// With a graph, its `config` is only a stand-in.
     pub loaded: LoadedModel,
     graph: Option<Arc<Graph>>,
     origin: Origin,
@@ -199,7 +198,7 @@ impl AnyModel {
         let origin = learned::origin(dir)?;
         let Some((lora, start)) = training.lora.zip(StartModel::of(&run)?) else {
             let loaded = LoadedModel {
-                config: architecture.shape(),
+                architecture,
                 params,
                 dtype: Dtype::F32,
                 vocabulary,
@@ -208,7 +207,7 @@ impl AnyModel {
             return Ok(Self::decoder(loaded, origin));
         };
         let mut model = Self::of_stored(start.open(dir)?, "--dir", vocabulary, origin);
-        model.merge(lora, params);
+        model.merge(lora, params)?;
         model.loaded.version = Some(version);
         Ok(model)
     }
@@ -239,7 +238,7 @@ impl AnyModel {
 
     pub(super) fn of_stored(model: StoredModel, option: &str, vocabulary: Vocabulary, origin: Origin) -> Self {
         let loaded = LoadedModel {
-            config: model.config.clone(),
+            architecture: (&model.config).into(),
             params: Vec::new(),
             dtype: model.dtype(),
             vocabulary,
@@ -256,27 +255,30 @@ impl AnyModel {
     pub fn read(mut self) -> Result<Self> {
         if let Some(unread) = self.unread.take() {
             self.loaded.params = unread.model.params().map_err(|error| unread.refused(error))?;
-            let context = self.loaded.config.max_seq_len;
+            let context = self.loaded.architecture.context();
             drop_positions(&unread.model.config, context, &mut self.loaded.params);
         }
         Ok(self)
     }
 
     /// Adds adapters to a decoder.
-    pub(super) fn merge(&mut self, lora: LoraConfig, adapters: Vec<f32>) {
+    pub(super) fn merge(&mut self, lora: LoraConfig, adapters: Vec<f32>) -> Result<()> {
         self.loaded.dtype = Dtype::F32;
         match &mut self.unread {
             Some(unread) => unread.model.merge(lora, adapters),
-            None => merge_adapters(&self.loaded.config, lora, &adapters, &mut self.loaded.params),
+            None => merge_adapters(
+                self.loaded.architecture.decoder()?,
+                lora,
+                &adapters,
+                &mut self.loaded.params,
+            ),
         }
+        Ok(())
     }
 
     /// Returns the layout of the model's snapshot.
     pub fn layout(&self) -> Layout {
-        match &self.graph {
-            Some(graph) => Layout::of_outline(graph.outline()),
-            None => Layout::new(&self.loaded.config),
-        }
+        self.loaded.architecture.layout()
     }
 
     /// Returns whole rows of the parameters.
@@ -304,7 +306,7 @@ impl AnyModel {
 
     pub(super) fn of_graph(graph: Arc<Graph>, params: Vec<f32>, vocabulary: Vocabulary) -> Self {
         let loaded = LoadedModel {
-            config: graph.outline().stand_in(),
+            architecture: Architecture::Graph(graph.outline().clone()),
             params,
             dtype: Dtype::F32,
             vocabulary,
@@ -318,25 +320,24 @@ impl AnyModel {
         self.graph.as_ref()
     }
 
-    /// See [`LoadedModel::for_tokens`]. A graph has a fixed length.
+    /// See [`LoadedModel::for_tokens`].
     pub fn for_tokens(mut self, tokens: usize) -> Self {
-        if self.graph.is_none() {
-            self.loaded = self.loaded.for_tokens(tokens);
-        }
+        self.loaded = self.loaded.for_tokens(tokens);
         self
     }
 
     /// See [`Origin::learned_context`].
     pub fn learned_context(&self) -> Option<usize> {
-        self.origin.learned_context(&self.loaded.config)
+        self.origin.learned_context(self.loaded.architecture.decoder().ok()?)
     }
 
     /// Returns the model without the positions that it has not learned. It reads a longer text in windows.
     pub fn within_learned_context(mut self) -> Self {
-        if let Some(context) = self.learned_context() {
-            let LoadedModel { config, params, .. } = &mut self.loaded;
+        if let Some(context) = self.learned_context()
+            && let Architecture::Decoder(config) = &mut self.loaded.architecture
+        {
             if self.unread.is_none() {
-                drop_positions(config, context, params);
+                drop_positions(config, context, &mut self.loaded.params);
             }
             config.max_seq_len = context;
         }
@@ -345,7 +346,7 @@ impl AnyModel {
 
     /// Returns the whole model, for an option that allows no windows. Warns if it has not learned as many positions.
     pub fn in_one_pass(self, tokens: usize, option: &str) -> Self {
-        let is_exceeded = |context: &usize| (context + 1..=self.loaded.config.max_seq_len).contains(&tokens);
+        let is_exceeded = |context: &usize| (context + 1..=self.loaded.architecture.context()).contains(&tokens);
         if let Some(context) = self.learned_context().filter(is_exceeded) {
             tracing::warn!(
                 "with {option}, the model reads up to {tokens} tokens at once, but it has learned only {context}. It is poor beyond them; use fewer tokens"
@@ -358,7 +359,7 @@ impl AnyModel {
     pub fn on(&self, device: Device) -> Result<Model> {
         match &self.graph {
             Some(graph) => for_inference(graph, device),
-            None => model_for_inference(&self.loaded.config, device),
+            None => model_for_inference(self.loaded.architecture.decoder()?, device),
         }
     }
 
@@ -384,9 +385,12 @@ impl AnyModel {
 
     /// Returns whether [`Self::into_generator`] takes bf16 on this device.
     pub fn generates_in_bf16(&self, device: Device) -> Result<bool> {
-        let LoadedModel { config, dtype, .. } = &self.loaded;
-        let is_in_bf16 = self.graph.is_none() && *dtype == Dtype::Bf16;
-        Ok(is_in_bf16 && device.is_cuda() && holds_in_bf16(config, device) && generates_in_bf16(config, device)?)
+        match (self.loaded.architecture.decoder(), self.loaded.dtype) {
+            (Ok(config), Dtype::Bf16) if device.is_cuda() && holds_in_bf16(config, device) => {
+                Ok(generates_in_bf16(config, device)?)
+            }
+            _ => Ok(false),
+        }
     }
 
     /// Creates a model from a decoder's shape, its parameters where they are, and its context.
@@ -402,12 +406,15 @@ impl AnyModel {
                     .into_mapped()
                     .map_err(|error| usage(format!("{option}: {error}")))?,
             ),
-            None => (
-                loaded.config.clone(),
-                FrozenModel::of_values(&loaded.config, std::mem::take(&mut loaded.params)),
-            ),
+            None => {
+                let config = loaded.architecture.decoder()?;
+                (
+                    config.clone(),
+                    FrozenModel::of_values(config, std::mem::take(&mut loaded.params)),
+                )
+            }
         };
-        Ok((create(&config, &source, loaded.config.max_seq_len)?, loaded))
+        Ok((create(&config, &source, loaded.architecture.context())?, loaded))
     }
 
     /// Writes the model and its vocabulary as a folder.
@@ -416,7 +423,7 @@ impl AnyModel {
         let folder = ModelFolder { path, vocabulary };
         match (&self.graph, &self.unread) {
             (Some(graph), _) => folder.write_graph(dtype, graph, &loaded.params),
-            (None, None) => folder.write_decoder(dtype, &loaded.config, &self.origin, &loaded.params),
+            (None, None) => folder.write_decoder(dtype, loaded.architecture.decoder()?, &self.origin, &loaded.params),
             (None, Some(unread)) => {
                 // A model from elsewhere is checked before anything is written. A run's own has been checked.
                 if loaded.version.is_none() {

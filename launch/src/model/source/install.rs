@@ -61,7 +61,7 @@ impl Originals {
             .map(|(at, path)| (name(at), path.clone()))
             .collect();
         let lens = paths.iter().map(|path| Some(path.metadata().ok()?.len()));
-        let (lens, layout) = (lens.collect::<Option<Vec<u64>>>()?, plan.architecture().layout());
+        let (lens, layout) = (lens.collect::<Option<Vec<u64>>>()?, plan.model.layout());
         let listed = files.iter().zip(&lens).map(|((name, _), len)| (name.as_str(), *len));
         Published::check(listed, &layout).ok()?;
         let bytes: u64 = lens.iter().sum();
@@ -120,7 +120,7 @@ impl Installed {
         let model = AnyModel::unread_at(path, "model.from")?;
         let loaded = &model.loaded;
         must_read_alike(plan, path, &loaded.vocabulary)?;
-        let (rows, tokens) = (loaded.config.vocab_size, plan.tokenizer.size());
+        let (rows, tokens) = (loaded.architecture.vocab_size(), plan.tokenizer.size());
         if loaded.vocabulary.known().is_none() && rows > tokens + (tokens / 8).max(256) {
             tracing::warn!(
                 "the model has rows for {rows} tokens, but the run's tokenizer has only {tokens}, so it was probably made for another one; name that with `tokenizer`"
@@ -135,7 +135,7 @@ impl Installed {
 
     /// Installs this model, and the graph of a captured model.
     pub fn new(plan: &RunPlan, model: AnyModel, originals: Option<&Originals>, dir: &PeerDir) -> Result<Self> {
-        let layout = plan.architecture().layout();
+        let layout = plan.model.layout();
         ensure!(model.layout() == layout, "the model has just changed; try again");
         let root = model.root()?;
         let published = originals.map(|originals| originals.install(dir)).transpose()?;

@@ -211,8 +211,15 @@ impl CheckpointStore {
                     folder.write_adapters_of_graph(&self.dir, graph, params)?
                 }
                 (Some(graph), _) => folder.write_graph(Dtype::F32, graph, params)?,
-                (None, Some(lora)) => folder.write_adapters(&self.dir, &context.model, lora, params)?,
-                (None, None) => folder.write_decoder(Dtype::F32, &context.model, &origin(&self.dir)?, params)?,
+                (None, Some(lora)) => {
+                    folder.write_adapters(&self.dir, context.architecture().decoder()?, lora, params)?
+                }
+                (None, None) => folder.write_decoder(
+                    Dtype::F32,
+                    context.architecture().decoder()?,
+                    &origin(&self.dir)?,
+                    params,
+                )?,
             }
             if let Some(score) = score {
                 score.write(&aside)?;

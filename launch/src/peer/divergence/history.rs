@@ -165,7 +165,7 @@ impl Losses {
             .filter_map(|member| Some(member.work.last()?.0));
         let changed = worked.chain(charter.passed().last().map(|last| last.round)).max();
         let diverged = self.diverged.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut lineage = Lineage::new(models, context.model.vocab_size);
+        let mut lineage = Lineage::new(models, context.architecture().vocab_size());
         lineage.has_diverged = diverged.len() == DIVERGED && diverged[0] > changed.unwrap_or_default().0;
         if warms_up {
             lineage.margin = FAR_WORSE;

@@ -30,7 +30,6 @@ const LONGEST_NAME: usize = 120;
 /// Writes `about.json` for the settings `config`. `text` describes the first data set.
 pub(super) fn write(dir: &PeerDir, config: &RunConfig, graph: Option<&Arc<Graph>>, text: &Manifest) -> Result<()> {
     let (model, training) = trainer_of(config)?;
-    let shape = model.shape();
     let sources = Pieces::open(&dir.data(), text).ok();
     let files = || sources.iter().flat_map(Pieces::all).flat_map(|piece| &piece.list.files);
     let whole_on_gpu = |placement: Placement| on_gpu(&model, graph, &training, &placement.with_limits(1, true));
@@ -42,7 +41,7 @@ pub(super) fn write(dir: &PeerDir, config: &RunConfig, graph: Option<&Arc<Graph>
             .lora
             .or(graph.and_then(|graph| graph.lora()))
             .map(|_| model.trained_layout(&training).total as u64),
-        decoder: model.outline().is_none().then(|| Decoder {
+        decoder: model.decoder().ok().map(|shape| Decoder {
             family: format!("{:?}", shape.family),
             layers: shape.layers,
             dim: shape.dim,

@@ -13,7 +13,7 @@ use anyhow::Result;
 use observer::output::{Bytes, count, usage};
 use tch::Device;
 use trainer::architecture::Architecture;
-use trainer::config::TrainingConfig;
+use trainer::config::{ModelConfig, TrainingConfig};
 use trainer::device::{gpu_info, gpu_memory};
 use trainer::graph::{Graph, Outline};
 use trainer::memory::{MemoryEstimate, frozen_bytes, on_gpu, streamed_on_device};
@@ -202,9 +202,11 @@ impl Ladder {
 
 /// Lists the rungs for devices of any size. It does not touch the devices.
 pub fn all_rungs(work: &Workload, devices: &[Device], stream_blocks: Option<bool>) -> Vec<Rung> {
-    match work.model.outline() {
-        Some(outline) => rungs_of_graph(outline, work.graph.as_ref(), &work.training, devices[0], stream_blocks),
-        None => rungs(work, devices, stream_blocks),
+    match &work.model {
+        Architecture::Graph(outline) => {
+            rungs_of_graph(outline, work.graph.as_ref(), &work.training, devices[0], stream_blocks)
+        }
+        Architecture::Decoder(model) => rungs(model, work, devices, stream_blocks),
     }
 }
 
@@ -251,8 +253,8 @@ fn rungs_of_graph(
 }
 
 /// Lists the rungs, each of which needs less on a GPU than those before it.
-fn rungs(work: &Workload, devices: &[Device], stream_blocks: Option<bool>) -> Vec<Rung> {
-    let (model, training) = (&work.model.shape(), &work.training);
+fn rungs(model: &ModelConfig, work: &Workload, devices: &[Device], stream_blocks: Option<bool>) -> Vec<Rung> {
+    let training = &work.training;
     let trained = 4 * Layout::trained(model, training).total as u64;
     let share = training.batch_sequences.div_ceil(devices.len());
     let most = training.micro_batch.map_or(share, |micro| micro.min(share));
@@ -271,7 +273,7 @@ fn rungs(work: &Workload, devices: &[Device], stream_blocks: Option<bool>) -> Ve
         };
         Rung {
             on_gpu: u64::from(has_gpu) * on_gpu(model, training, &placements[0]),
-            on_host: on_host(work, &own, devices, is_streamed),
+            on_host: on_host(model, work, &own, devices, is_streamed),
             held: u64::from(!is_streamed) * (trained + frozen_bytes(model, training, placements[0].frozen())),
             placements,
             micro_batch,
@@ -305,8 +307,13 @@ fn rungs(work: &Workload, devices: &[Device], stream_blocks: Option<bool>) -> Ve
 }
 
 /// Returns the bytes of main memory that training needs. It always holds the agreed state, from which every round starts.
-fn on_host(work: &Workload, training: &TrainingConfig, devices: &[Device], is_streamed: bool) -> u64 {
-    let model = &work.model.shape();
+fn on_host(
+    model: &ModelConfig,
+    work: &Workload,
+    training: &TrainingConfig,
+    devices: &[Device],
+    is_streamed: bool,
+) -> u64 {
     let agreed = 4 * agreed_layout(model, training).total as u64;
     let mut arena = MemoryEstimate::of_streaming(model, training, devices.len());
     if training.lora.is_some() {
@@ -345,7 +352,7 @@ mod tests {
         };
         let model = ModelConfig::preset(preset).unwrap();
         let work = Workload::new((&model).into(), None, &training);
-        Ladder::within(rungs(&work, &[Device::Cuda(0)], stream_blocks), memory)
+        Ladder::within(all_rungs(&work, &[Device::Cuda(0)], stream_blocks), memory)
     }
 
     fn free(gpu: u64) -> Room {
@@ -433,7 +440,7 @@ mod tests {
         training.optimizer.kind = OptimizerKind::AdamW;
         let mut work = Workload::new((&ModelConfig::preset("8b").unwrap()).into(), None, &training);
         work.frozen_file_bytes = Some(work.param_count() as u64 * 144 / 256);
-        let mut ladder = Ladder::within(rungs(&work, &[Device::Cuda(0)], None), 24 * GB).unwrap();
+        let mut ladder = Ladder::within(all_rungs(&work, &[Device::Cuda(0)], None), 24 * GB).unwrap();
         for (gpu, words) in [
             (24 * GB, "whole model"),
             (15 * GB / 2, "packed model"),

@@ -69,7 +69,7 @@ impl<'a> CpuPass<'a> {
         let pieces = model.detached_pieces();
         let held = match model.placement.frozen() {
             Frozen::InFiles { .. } => 0,
-            _ => model.config.layers,
+            _ => model.config().layers,
         };
         let blocks = (0..held).map(|layer| Block::new(model, &pieces, layer));
         let head = model.weights(&pieces, Stage::Head)?;
@@ -77,7 +77,7 @@ impl<'a> CpuPass<'a> {
         Ok(Self {
             model,
             blocks: blocks.collect::<Result<_>>()?,
-            last_norm: head.norm(model.config.family),
+            last_norm: head.norm(model.config().family),
             head: head.weight(),
             cache: None,
             buffers: Buffers::default(),
@@ -96,7 +96,7 @@ impl<'a> CpuPass<'a> {
     }
 
     fn write_logits(&self, hidden: &[f32], out: &mut [f32]) -> Result<()> {
-        let ModelConfig { dim, vocab_size, .. } = self.model.config;
+        let ModelConfig { dim, vocab_size, .. } = *self.model.config();
         Factor::new(hidden, dim, &mut Vec::new()).multiply(&self.head.matrices(dim), out, vocab_size);
         match self.model.has_changed_files() {
             true => Err(TchError::Torch(
@@ -110,12 +110,12 @@ impl<'a> CpuPass<'a> {
 
 impl Pass for CpuPass<'_> {
     fn allocate_cache(&mut self, texts: usize, slots: usize) {
-        let config = &self.model.config;
+        let config = self.model.config();
         self.cache = Some((0..texts).map(|_| empty_heads(config, config.layers, slots)).collect());
     }
 
     fn read(&mut self, batch: &Batch) -> Result<Tensor> {
-        let (model, config) = (self.model, &self.model.config);
+        let (model, config) = (self.model, self.model.config());
         let pieces = model.detached_pieces();
         let mut x = self.embed(&pieces, &batch.rows)?;
         // Whole texts need the keys and values of only one block at a time.
@@ -154,13 +154,13 @@ impl Pass for CpuPass<'_> {
     }
 
     fn logits(&self, hidden: &Tensor) -> Result<Vec<f32>> {
-        let mut logits = vec![0.0; hidden.size()[0] as usize * self.model.config.vocab_size];
+        let mut logits = vec![0.0; hidden.size()[0] as usize * self.model.config().vocab_size];
         self.write_logits(floats(hidden), &mut logits)?;
         Ok(logits)
     }
 
     fn log_probabilities(&self, hidden: &Tensor, targets: &[u32]) -> Result<Vec<f32>> {
-        let ModelConfig { dim, vocab_size, .. } = self.model.config;
+        let ModelConfig { dim, vocab_size, .. } = *self.model.config();
         let rows = rows_at_once(vocab_size).min(CHUNK);
         let (mut logits, mut found) = (Vec::new(), Vec::new());
         for (hidden, targets) in floats(hidden).chunks(rows * dim).zip(targets.chunks(rows)) {
@@ -190,7 +190,7 @@ impl Pass for CpuPass<'_> {
         let (Some(cache), Some(turns)) = (&mut self.cache, turns(self.model)) else {
             return Err(TchError::Torch("only a cache with RoPE can shift".to_owned()));
         };
-        let hd = self.model.config.head_dim();
+        let hd = self.model.config().head_dim();
         let forward = turns[dropped.len() * hd..][..hd].as_chunks().0;
         let back = Vec::from_iter(forward.iter().flat_map(|&[cos, sin]| [cos, -sin]));
         for head in &mut cache[text] {
@@ -206,7 +206,7 @@ impl Pass for CpuPass<'_> {
 
 impl Block {
     fn new(model: &Model, pieces: &[Tensor], layer: usize) -> Result<Self> {
-        let (config, lora) = (&model.config, model.lora());
+        let (config, lora) = (model.config(), model.lora());
         let weights = model.weights(pieces, Stage::Block(layer))?;
         let mut parts = model.parts(&weights);
         let vectors = parts.vectors(config.family);
@@ -242,7 +242,7 @@ impl Block {
         heads: &mut [&mut [HeadCache]],
         buffers: &mut Buffers,
     ) {
-        let (config, vectors) = (&model.config, &self.vectors);
+        let (config, vectors) = (model.config(), &self.vectors);
         let (hd, width) = (config.head_dim(), config.q_dim() + 2 * config.kv_dim());
         let narrow = sized(&mut buffers.narrow, x.len());
         normalise(config, x, &vectors.attention_norm, narrow);

@@ -74,7 +74,7 @@ impl Pass for GraphPass<'_> {
     }
 
     fn log_probabilities(&self, hidden: &Tensor, targets: &[u32]) -> Result<Vec<f32>> {
-        let vocab = self.model.config.vocab_size;
+        let vocab = self.model.vocab_size();
         log_probabilities_by(|logits| Ok(logits.shallow_clone()), vocab, hidden, targets)
     }
 

@@ -37,7 +37,7 @@ impl<'a> OperatorPass<'a> {
 
 impl Pass for OperatorPass<'_> {
     fn allocate_cache(&mut self, texts: usize, slots: usize) {
-        self.cache = Some(KvCache::new(self.model.config.layers, texts, slots));
+        self.cache = Some(KvCache::new(self.model.config().layers, texts, slots));
     }
 
     fn read(&mut self, batch: &Batch) -> Result<Tensor> {
@@ -91,7 +91,7 @@ impl Pass for OperatorPass<'_> {
     }
 
     fn log_probabilities(&self, hidden: &Tensor, targets: &[u32]) -> Result<Vec<f32>> {
-        let vocab = self.model.config.vocab_size;
+        let vocab = self.model.config().vocab_size;
         log_probabilities_by(|hidden| self.logits_on_device(hidden), vocab, hidden, targets)
     }
 
