@@ -99,7 +99,7 @@ class OnHollowGpu(unittest.TestCase):
         self.wait()
         self.assertEqual((self.process.returncode, self.rounds()), (0, 1), self.said())
         self.assertIn(placement, self.said())
-        self.assertNotRegex(self.said(), "short of memory|no evaluation")
+        self.assertNotRegex(self.said(), "short of memory|no evaluation|failed their check")
 
 
 class Kernels(OnHollowGpu):
@@ -107,6 +107,13 @@ class Kernels(OnHollowGpu):
         self.write_run('family = "qwen3", heads = 2, kv_heads = 1')
         self.train("the whole model")
         self.assertTrue(any("flash_bwd" in name for name in self.events("kernel")))
+
+    def test_own_kernels_compile_and_pass_libtorchs_checks_in_each_precision(self) -> None:
+        for capability in (75, 89):
+            self.start("doctor", "--relay=none", "--dir=peer", capability=capability)
+            self.wait()
+            self.assertRegex(self.said(), "ok +kernels .* agree")
+        self.assertIn("cuLaunchKernel", self.events("kernel"))
 
     def test_a_card_before_ampere_gets_the_efficient_attention(self) -> None:
         self.write_run("heads = 2, kv_heads = 1")

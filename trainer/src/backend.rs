@@ -1,8 +1,8 @@
 //! Chooses the [backend](crate::kernels) with which a device computes.
 //!
 //! A GPU takes the CUDA kernels once they have compiled for it and passed a check on it. The check holds each kernel against
-//! the plain backend, and then the loss and the gradient of a small model. If anything fails, the GPU takes the plain
-//! backend, and the log says why. Each working precision has its own kernels and its own check.
+//! the plain backend, and then the loss and the gradient of a small model. If they do not compile or agree, the GPU takes
+//! the plain backend, and the log says why. Each working precision has its own kernels and its own check.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,6 +22,14 @@ const AT_START: Case = Case {
     rows: 14,
     width: 300,
     hd: 64,
+    stride: None,
+};
+
+/// The sizes of a second check, in which a text takes several of the tiles into which libtorch cuts attention.
+const LONG: Case = Case {
+    rows: 301,
+    width: 8,
+    hd: 8,
     stride: None,
 };
 
@@ -93,6 +101,7 @@ fn checked(device: Device, kind: Kind) -> Result<Option<Result<Module, String>>,
     }
     let outcome = Module::new(gpu, kind).map_err(CheckError::from).and_then(|module| {
         compare(&Cuda(module), device, kind, AT_START)?;
+        compare(&Cuda(module), device, kind, LONG)?;
         compare_pass(Box::new(Cuda(module)), device, kind, Family::Qwen3)?;
         Ok(module)
     });
@@ -115,8 +124,13 @@ fn fault_in(error: TchError, device: Device) -> Result<String, TchError> {
     if message.contains("out of memory") || message.contains("_ALLOC") {
         return Err(error);
     }
-    let ones = Tensor::f_ones([8, 8], (Kind::Float, device))?;
-    ones.f_matmul(&ones)?.f_double_value(&[0, 0])?;
+    let product = Tensor::f_ones([8, 8], (Kind::Float, device)).and_then(|ones| ones.f_matmul(&ones));
+    if product.and_then(|product| product.f_double_value(&[0, 0])).is_err() {
+        tracing::warn!(
+            "The GPU has failed while Murmur's own kernels were checked. `--plain-kernels` does without them"
+        );
+        return Err(error);
+    }
     let message = message.trim_start_matches("Internal torch error: ");
     Ok(message.lines().next().unwrap_or_default().to_owned())
 }

@@ -292,6 +292,8 @@ impl Rank<'_> {
         let mut gone = false;
         while let Ok((share, targets)) = channels.batches.recv() {
             let mut between = |gradient: &Tensor| {
+                // A GPU reports a failed kernel only when it is waited for. In the sum, the other ranks would wait without end.
+                gradient.f_double_value(&[0])?;
                 // A closed channel means that another rank failed. Then no rank sums.
                 gone = channels.ready.send(true).is_err() || channels.go.recv().is_err();
                 match gone {

@@ -28,7 +28,7 @@ pub(crate) use cpu::Cpu;
 pub use cuda::compile;
 pub(crate) use cuda::{Cuda, Module};
 pub(crate) use interface::{
-    AdamWStep, Attention, AttentionShape, CachedAttention, Kernels, NormBackward, Reading, SgdScalars,
+    AdamWStep, Attention, AttentionShape, CachedAttention, Gate, Kernels, NormBackward, Reading, SgdScalars,
 };
 pub(crate) use memory::Memory;
 pub(crate) use muon::{Batch as MuonBatch, MuonStep, Stack};

@@ -23,29 +23,31 @@ timing.train_secs = 3000
 """
 # The counters leave out attention: seven products over half of all pairs of positions, in 32 layers of width 960.
 ATTENTION = 7 * 96 * 2048**2 * 32 * 960
-WAITS_IN_STEP = 4
 
 
 def count_step(binary: Path, folder: Path) -> dict[str, int]:
-    """Returns the growth of the counters in a step. They stand still while the step's gradient is computed."""
+    """Returns the growth of the counters in a step. The simulated GPU writes them whenever the host waits."""
     report = folder / "counters.json"
     report.touch()
     (folder / "run.toml").write_text(RUN)
     env = os.environ | {"SIMULATED_GPU_DRY": "1", "SIMULATED_GPU_MEMORY": "40e9", "SIMULATED_GPU_REPORT": str(report)}
     command = [str(SIMULATED_GPU), str(binary), "train", "run.toml", "--dir=peer", "--device=cuda", "--threads=1", "--rounds=1"]
-    by_waits: dict[int, dict[str, int]] = {}
+    # The last counters that were seen after each step's gradient.
+    steps: dict[int, dict[str, int]] = {}
     with subprocess.Popen(command, cwd=folder, env=env, stdout=subprocess.DEVNULL) as peer:
         while peer.poll() is None:
             time.sleep(0.1)
             if not (text := report.read_text()):
                 continue
             now = json.loads(text)
-            by_waits[now["waits"]] = now
-            before = by_waits.get(now["waits"] - WAITS_IN_STEP)
-            # The evaluation at the start multiplies far less than a step, and the first step lacks the optimizer.
-            if before and before["multiplications"] > ATTENTION:
+            # The checks and the evaluation at the start multiply far less than a step.
+            if now["multiplications"] > ATTENTION:
+                steps[now["multiplications"]] = now
+            # The first step lacks the optimizer, and the last one may still wait again.
+            if len(steps) == 3:
                 peer.kill()
-                return {name: now[name] - before[name] for name in now}
+                first, second, _ = steps.values()
+                return {name: second[name] - first[name] for name in first}
     raise SystemExit(f"{binary} has ended before its third step")
 
 
@@ -57,7 +59,8 @@ def main() -> None:
             step = count_step(binary.resolve(), Path(folder))
         operations = 2 * step["multiplications"] + ATTENTION
         secs = operations / OPERATIONS_PER_SEC + step["passes"] / BYTES_PER_SEC
-        print(f"{binary}: {step['kernels']:,} kernels, {operations / 1e12:.0f} TFLOP, {step['passes'] / 1e12:.2f} TB, {secs:.2f} s")
+        counts = f"{step['kernels']:,} kernels, {step['waits']} waits"
+        print(f"{binary}: {counts}, {operations / 1e12:.0f} TFLOP, {step['passes'] / 1e12:.2f} TB, {secs:.2f} s")
 
 
 if __name__ == "__main__":

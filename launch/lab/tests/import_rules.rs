@@ -280,6 +280,8 @@ const WHOLES: &[(&str, &[&str], &[&str])] = &[
 /// Modules that a crate must not use. Audits get all data as bytes from their caller, so they need no network.
 const NEVER: &[(&str, &[&str])] = &[("gradient-verify", &["coordinatorless::net", "coordinatorless::node"])];
 
+const COMPUTING: &[&str] = &["trainer/src/decoder", "trainer/src/optimizer"];
+
 /// Each entry has some code, the folders in which it is forbidden, and the exceptions. Tests do not count.
 const CONFINED: &[(&str, &[&str], &[&str])] = &[
     // Only the migration knows the rules of released protocols.
@@ -288,6 +290,10 @@ const CONFINED: &[(&str, &[&str], &[&str])] = &[
         &["coordinatorless/src"],
         &["history/migration.rs", "history/released.rs", "config/agreed.rs"],
     ),
+    // The passes and the optimizers leave the kind of device to the backends. Muon only sizes its batches by it.
+    ("is_cuda", COMPUTING, &[]),
+    ("Device::Cuda", COMPUTING, &[]),
+    ("Device::Cpu", COMPUTING, &["optimizer/muon.rs"]),
     // A path through the parent would hide a circle.
     ("crate::chain::ChainState", &["coordinatorless/src/chain"], &[]),
 ];

@@ -55,6 +55,12 @@ impl Gpu {
         self
     }
 
+    /// Plants a wrong index in Murmur's own kernels: each token gets the rotation of another position.
+    pub fn with_wrong_kernel(self) -> Self {
+        self.with("EDIT_FROM", "positions.at(0, row), 1.0f")
+            .with("EDIT_TO", "positions.at(0, first), 1.0f")
+    }
+
     /// Returns the environment of a sandbox that computes on this simulated GPU.
     pub fn variables(&self) -> Vec<(OsString, OsString)> {
         let printed = simulation().arg("env").output().unwrap().stdout;

@@ -36,6 +36,7 @@ fn a_full_report_has_distances_speed_and_memory_and_names_no_folder() {
     assert!(report["versions"]["libtorch"].is_string() && report["machine"]["driver_cuda"].is_string());
     let card = report["machine"]["gpu"]["name"].as_str().unwrap();
     says(&output, "gpu", "ok", &[card, "driver for CUDA"]);
+    says(&output, "kernels", "ok", &["agree", "fp32 and bf16"]);
     for (i, precision) in ["fp32", "tf32", "bf16"].into_iter().enumerate() {
         says(&output, precision, "ok", &["distance", "tokens/s", "on the GPU"]);
         let rounds = &report["training"][i];
@@ -63,12 +64,32 @@ fn an_open_run_is_timed_on_the_card_and_replayed_from_main_memory() {
     assert!(output.status.success(), "{output:?}");
     says(&output, "steps", "ok", &["the whole model, 2 sequences at a time"]);
     says(&output, "peak", "ok", &["on the GPU (forecast", "of main memory"]);
+    says(
+        &output,
+        "plain",
+        "ok",
+        &["tokens/s with --plain-kernels", "with Murmur's own"],
+    );
     says(&output, "replay", "ok", &["streamed"]);
     assert!(json(&output).to_string().contains("a newcomer gets"), "{output:?}");
 
     std::fs::write(&run, "model = '8b'").unwrap();
     let output = doctor(&Gpu::simulated().with("MEMORY", 1e9), &[run.to_str().unwrap()]);
     says(&output, "steps", "problem", &["too little for this run"]);
+}
+
+#[test]
+fn a_wrong_kernel_is_a_warning_that_names_its_operation() {
+    let gpu = Gpu::simulated().with_wrong_kernel();
+    let output = doctor(&gpu, &[]);
+    assert!(output.status.success(), "{output:?}");
+    says(&output, "kernels", "warning", &["attention differs", "slower"]);
+    says(
+        &doctor(&gpu, &["--plain-kernels"]),
+        "kernels",
+        "ok",
+        &["because of --plain-kernels"],
+    );
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! `generate` and `eval` on a GPU, and audits of their proofs on both kinds of device.
 
-use crate::common::gpu::{Gpu, gpu_run};
+use crate::common::gpu::{Gpu, counters, gpu_run};
 use crate::common::json;
 
 fn proofs_pass_their_audits(gpu: &Gpu) {
@@ -36,4 +36,37 @@ fn proofs_of_a_gpu_pass_their_audits() {
 #[test]
 fn proofs_of_a_streamed_model_pass_their_audits() {
     proofs_pass_their_audits(&Gpu::simulated().with("MEMORY", 1e9));
+}
+
+#[test]
+fn a_model_in_bf16_generates_in_bf16_unless_the_gpu_cannot() {
+    let home = tempfile::tempdir().unwrap();
+    let (home, gpu) = (
+        home.path(),
+        Gpu::simulated().with("REPORT", home.path().join("counters").display()),
+    );
+    gpu_run(home);
+    let run = |gpu: &Gpu, line: &str| gpu.succeeds(home, &Vec::from_iter(line.split(' ')));
+    run(&gpu, "train run.toml --rounds 6 --device cpu --dir peer");
+    run(&gpu, "export --dir peer model --precision bf16");
+    // Only the pass in fp32 needs a mask for each token.
+    let generate = |gpu: &Gpu, options: &str| {
+        let output = run(
+            gpu,
+            &format!("generate line --model model --max-tokens 8 --temperature 0 --json {options}"),
+        );
+        let masks = counters(&home.join("counters"))["masks"].as_u64().unwrap();
+        (json(&output)["ids"].clone(), masks >= 7 * 3)
+    };
+    let (own, has_masks) = generate(&gpu, "--device cuda");
+    assert!(!has_masks && own.as_array().unwrap().len() == 8, "{own}");
+    let on_cpu = run(
+        &gpu,
+        "generate line --model model --max-tokens 8 --temperature 0 --json --device cpu",
+    );
+    let in_fp32 = (json(&on_cpu)["ids"].clone(), true);
+    assert_eq!(generate(&gpu, "--device cuda --plain-kernels"), in_fp32);
+    assert_eq!(generate(&gpu, "--device cuda --prove text.proof"), in_fp32);
+    assert_eq!(generate(&gpu.clone().with("CAPABILITY", 75), "--device cuda"), in_fp32);
+    assert_eq!(generate(&gpu.with_wrong_kernel(), "--device cuda"), in_fp32);
 }

@@ -9,16 +9,17 @@ use crate::common::{decided, ends_within, json, murmur, said, stderr, until};
 const BF16: &str = "--set=training.precision=bf16";
 const TF32: &str = "--set=training.precision=tf32";
 const RECOMPUTE: &str = "--set=training.recompute=true";
+const FAILED_CHECK: &str = "kernels have failed their check";
 const STREAM: &str = "--stream-blocks";
 
-/// Trains one round of `run.toml` in the folder `dir`.
-fn train(gpu: &Gpu, home: &Path, dir: &str, options: &[&str]) {
+/// Trains one round of `run.toml` in the folder `dir`, and returns what the peer has said.
+fn train(gpu: &Gpu, home: &Path, dir: &str, options: &[&str]) -> String {
     let args = ["train", "run.toml", "--dir", dir, "--rounds", "1"];
-    gpu.succeeds(home, &[&args, options].concat());
+    stderr(&gpu.succeeds(home, &[&args, options].concat()))
 }
 
-fn passes_its_audit(gpu: &Gpu, home: &Path, dir: &str, options: &[&str]) {
-    train(gpu, home, dir, options);
+fn passes_its_audit(gpu: &Gpu, home: &Path, dir: &str, options: &[&str]) -> String {
+    let said = train(gpu, home, dir, options);
     let status = json(&murmur(home, &["status", "--dir", dir, "--json"]));
     let member = status["me"]["id"].as_str().unwrap();
     let audit = ["audit", "--dir", dir, "--round", "1", "--member", member];
@@ -27,6 +28,7 @@ fn passes_its_audit(gpu: &Gpu, home: &Path, dir: &str, options: &[&str]) {
     assert_eq!(found["verdict"], "match", "{options:?}: {found} {}", stderr(&output));
     // A round that the CPU had trained would be exact.
     assert_eq!(found["exact"], false, "{options:?}: {found}");
+    said
 }
 
 /// Trains a round with each list of options, and checks that it passes an audit on the CPU. The peers run side by side,
@@ -35,7 +37,10 @@ fn all_pass_their_audits(gpu: &Gpu, home: &Path, device: &str, ways: &[&[&str]])
     std::thread::scope(|scope| {
         for (i, way) in ways.iter().enumerate() {
             let options = [&["--device", device], *way].concat();
-            scope.spawn(move || passes_its_audit(gpu, home, &format!("peer-{i}"), &options));
+            scope.spawn(move || {
+                let said = passes_its_audit(gpu, home, &format!("peer-{i}"), &options);
+                assert!(!said.contains(FAILED_CHECK), "{said}");
+            });
         }
     });
 }
@@ -54,6 +59,21 @@ fn a_resident_round_passes_its_audit_in_each_precision() {
 #[test]
 fn a_round_that_recomputes_passes_its_audit() {
     tiny_rounds_pass(1, "cuda", &[&[RECOMPUTE], &[RECOMPUTE, BF16]]);
+}
+
+#[test]
+fn a_peer_with_a_wrong_kernel_says_so_once_and_passes_its_audit() {
+    let home = tempfile::tempdir().unwrap();
+    let (home, gpu) = (home.path(), Gpu::simulated().with_wrong_kernel());
+    gpu_run(home);
+    let said = passes_its_audit(&gpu, home, "checked", &["--device=cuda"]);
+    assert!(
+        said.matches(FAILED_CHECK).count() == 1 && said.contains("attention differs"),
+        "{said}"
+    );
+    // With the option, the peer does not even compile them.
+    let said = passes_its_audit(&gpu, home, "plain", &["--device=cuda", "--plain-kernels", BF16]);
+    assert!(!said.contains(FAILED_CHECK), "{said}");
 }
 
 #[test]

@@ -8,10 +8,13 @@ use super::plan::Plan;
 use super::products::{Products, matrix_in};
 use super::weights::Weights;
 use crate::config::ModelConfig;
-use crate::kernels::Kernels;
+use crate::kernels::{Gate, Kernels};
 use crate::model::{Model, Positions, Stage};
 
 pub(super) type Result<T = ()> = std::result::Result<T, TchError>;
+
+/// The activation of all families that take this pass.
+pub(super) const GATE: Gate = Gate::Swiglu;
 
 /// The flat buffers of the forward pass. If a list is shorter than the blocks, they use its buffers in turn.
 pub(super) struct Buffers {
@@ -137,7 +140,7 @@ impl Forward<'_> {
     fn feed(&self, layer: usize) -> Result {
         let (blocks, delta) = (&self.weights.blocks, self.delta());
         let gated = self.wide(blocks[layer].down.matrix.shape[1]);
-        self.kernels.swiglu(&self.gate_up(layer), &gated)?;
+        self.kernels.gate(GATE, &self.gate_up(layer), &gated)?;
         self.products.forward(self.model, &blocks[layer].down, &gated, &delta)?;
         let next = blocks
             .get(layer + 1)

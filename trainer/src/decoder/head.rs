@@ -48,7 +48,8 @@ impl Head {
             plan.config.vocab_size.next_multiple_of(plan.memory().alignment),
         );
         // Pieces of nearly equal size: a short last piece would cost as much memory traffic as a full one.
-        let most = (plan.memory().logits / stride).max(1);
+        let is_short = plan.checkpoint && !plan.memory().keeps;
+        let most = ((plan.memory().logits >> usize::from(is_short)) / stride).max(1);
         [rows.div_ceil(rows.div_ceil(most)), stride]
     }
 

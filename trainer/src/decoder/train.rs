@@ -16,7 +16,7 @@ use std::ops::Range;
 use datasets::{NO_LOSS, token_id};
 use tch::{Kind, Tensor};
 
-use super::forward::{Buffers, Forward, Result};
+use super::forward::{Buffers, Forward, GATE, Result};
 use super::head::{Head, Loss};
 use super::plan::Plan;
 use super::products::{Gradient, Products, matrix_in};
@@ -134,7 +134,7 @@ impl Training {
             room.products.refresh(model)?;
             clear(model, &self.weights, flat)?;
         }
-        let (sequences, seq) = (batch.sequences, needed_positions(batch.sequences));
+        let (sequences, seq) = (batch.sequences, needed_positions(batch.sequences, device));
         let (tokens, sets) = (Tokens::new(sequences, seq), self.plan.sets());
         let has_unlearned = tokens.rows.len() < tokens.inputs.len();
         let kept = has_unlearned.then(|| send(&tokens.rows, device)).transpose()?;
@@ -272,7 +272,7 @@ impl Backward<'_> {
         let (block, gate_up) = (&f.weights.blocks[layer], f.gate_up(layer));
         let gated = f.wide(block.down.matrix.shape[1]);
         f.products.input_gradient(f.model, &block.down, &dx, &gated)?;
-        f.kernels.swiglu_backward(&gate_up, &gated)?;
+        f.kernels.gate_backward(GATE, &gate_up, &gated)?;
         f.products.weight_gradients(&block.down, &dx, &gated, self.to)?;
         self.product_and_norm(&block.gate_up, &gate_up, &block.norms[1], &f.middle(layer))
     }

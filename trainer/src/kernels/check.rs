@@ -2,7 +2,7 @@
 
 use tch::{Device, Kind, TchError, Tensor};
 
-use super::interface::{AdamWStep, AttentionShape, Kernels, NormBackward, Reading, Result, SgdScalars};
+use super::interface::{AdamWStep, AttentionShape, Gate, Kernels, NormBackward, Reading, Result, SgdScalars};
 use super::muon::{Batch, MuonStep, Stack};
 use super::plain::Plain;
 use crate::cpu::passes::Heads;
@@ -34,7 +34,7 @@ type Operation = fn(&dyn Kernels, &mut Numbers) -> Result<Vec<Tensor>>;
 const OPERATIONS: [(&str, Operation); 9] = [
     ("RMSNorm", norm),
     ("the gradient of RMSNorm", norm_backward),
-    ("SwiGLU", swiglu),
+    ("the activation", gates),
     ("the cross-entropy", cross_entropy),
     ("the gradient of a matrix", matrix_gradients),
     ("attention", attention),
@@ -193,12 +193,15 @@ fn norm_backward(kernels: &dyn Kernels, n: &mut Numbers) -> Result<Vec<Tensor>> 
     Ok(vec![dx, narrow, normed, dweight])
 }
 
-fn swiglu(kernels: &dyn Kernels, n: &mut Numbers) -> Result<Vec<Tensor>> {
-    let width = n.case.width;
-    let (gate_up, out, dout) = (n.narrow(2 * width)?, n.narrow(width)?, n.narrow(width)?);
-    kernels.swiglu(&gate_up, &out)?;
-    kernels.swiglu_backward(&gate_up, &dout)?;
-    Ok(vec![out, gate_up, dout])
+fn gates(kernels: &dyn Kernels, n: &mut Numbers) -> Result<Vec<Tensor>> {
+    let (width, mut results) = (n.case.width, Vec::new());
+    for gate in Gate::ALL {
+        let (gate_up, out, dout) = (n.narrow(2 * width)?, n.narrow(width)?, n.narrow(width)?);
+        kernels.gate(*gate, &gate_up, &out)?;
+        kernels.gate_backward(*gate, &gate_up, &dout)?;
+        results.extend([out, gate_up, dout]);
+    }
+    Ok(results)
 }
 
 fn cross_entropy(kernels: &dyn Kernels, n: &mut Numbers) -> Result<Vec<Tensor>> {
@@ -236,8 +239,12 @@ fn attention(kernels: &dyn Kernels, n: &mut Numbers) -> Result<Vec<Tensor>> {
     for has_qk_norm in [false, true] {
         let (shape, turns) = n.heads(has_qk_norm)?;
         let (h, mut attention) = (shape.h, kernels.attention(shape, &turns)?);
-        // With QK-norm, the sequences have conversations of five tokens.
-        let starts = (0..n.case.rows).map(|row| (row % h.seq / 5 * 5) as u32);
+        // With QK-norm, each sequence has a long conversation, one of a single token, and a short one.
+        let long = h.seq * 2 / 3;
+        let starts = (0..n.case.rows).map(|row| match row % h.seq {
+            position if position < long => 0,
+            position => position.min(long + 1) as u32,
+        });
         attention.begin(shape.batch, h.seq, has_qk_norm.then(|| starts.collect()))?;
         let (qkv, dqkv, dout) = (n.narrow(h.width())?, n.narrow(h.width())?, n.narrow(h.heads * h.hd)?);
         let (norms, dnorms) = (n.flat(2 * h.hd)?, n.flat(2 * h.hd)?);
@@ -249,23 +256,37 @@ fn attention(kernels: &dyn Kernels, n: &mut Numbers) -> Result<Vec<Tensor>> {
     Ok(results)
 }
 
-/// Reads the last of two texts in two batches, of which the second has one token. A backend without a cache reads it whole.
+/// Reads a short and a long text in two batches, of which the second has their last tokens. A backend without a cache reads
+/// each text whole.
 fn cached_attention(kernels: &dyn Kernels, n: &mut Numbers) -> Result<Vec<Tensor>> {
     let (shape, turns) = n.heads(true)?;
-    let (seq, norms) = (shape.h.seq, n.flat(2 * shape.h.hd)?);
-    let qkv = n.narrow(shape.h.width())?.f_narrow(0, 0, seq as i64)?;
+    let (lengths, norms) = ([shape.h.seq.div_ceil(4), shape.h.seq], n.flat(2 * shape.h.hd)?);
+    let texts = [n.narrow(shape.h.width())?, n.narrow(shape.h.width())?];
+    let rows = |Reading { text, slots }: &Reading| texts[*text].f_narrow(0, slots.start as i64, slots.len() as i64);
     let Some(mut cached) = kernels.cached_attention(AttentionShape { batch: 2, ..shape }, &turns)? else {
-        let mut whole = kernels.attention(shape, &turns)?;
-        whole.begin(1, seq, Some(vec![0; seq]))?;
-        return Ok(vec![whole.forward(0, &qkv, Some(&norms))?]);
+        let whole = |(text, seq)| {
+            let mut attention = kernels.attention(shape, &turns)?;
+            attention.begin(1, seq, Some(vec![0; seq]))?;
+            attention.forward(0, &rows(&Reading { text, slots: 0..seq })?, Some(&norms))
+        };
+        return lengths.into_iter().enumerate().map(whole).collect();
     };
-    let mut parts = Vec::new();
-    for slots in [0..seq - 1, seq - 1..seq].into_iter().filter(|slots| !slots.is_empty()) {
-        let rows = qkv.f_narrow(0, slots.start as i64, slots.len() as i64)?;
-        cached.begin(&[Reading { text: 1, slots }])?;
-        parts.push(cached.forward(0, &rows, Some(&norms))?);
+    let mut outputs = [Vec::new(), Vec::new()];
+    for batch in [lengths.map(|seq| 0..seq - 1), lengths.map(|seq| seq - 1..seq)] {
+        let all = (0..).zip(batch).map(|(text, slots)| Reading { text, slots });
+        let readings = Vec::from_iter(all.filter(|one| !one.slots.is_empty()));
+        if readings.is_empty() {
+            continue;
+        }
+        cached.begin(&readings)?;
+        let qkv = Tensor::f_cat(&readings.iter().map(rows).collect::<Result<Vec<_>>>()?, 0)?;
+        let counts = Vec::from_iter(readings.iter().map(|one| one.slots.len() as i64));
+        let parts = cached.forward(0, &qkv, Some(&norms))?.f_split_with_sizes(counts, 0)?;
+        for (one, part) in readings.iter().zip(parts) {
+            outputs[one.text].push(part);
+        }
     }
-    Ok(vec![Tensor::f_cat(&parts, 0)?])
+    outputs.iter().map(|parts| Tensor::f_cat(parts, 0)).collect()
 }
 
 fn adamw_and_sgd(kernels: &dyn Kernels, n: &mut Numbers) -> Result<Vec<Tensor>> {

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 
 use tch::{Kind, Tensor};
 
-use super::interface::{AdamWStep, Attention, AttentionShape, Kernels, NormBackward, Result, SgdScalars};
+use super::interface::{AdamWStep, Attention, AttentionShape, Gate, Kernels, NormBackward, Result, SgdScalars};
 use super::muon::MuonStep;
 use crate::cpu::tiles::Vectors;
 use crate::cpu::{Bf16, Buffer, elements, elements_mut, passes, product};
@@ -98,18 +98,24 @@ impl Kernels for Cpu {
         Ok(())
     }
 
-    fn swiglu(&self, gate_up: &Tensor, out: &Tensor) -> Result {
+    fn gate(&self, gate: Gate, gate_up: &Tensor, out: &Tensor) -> Result {
         in_precision!(out.kind(), N => {
+            let pass = match gate {
+                Gate::Swiglu => passes::swiglu::<N>,
+            };
             // SAFETY: see above.
-            passes::swiglu::<N>(elements(gate_up), columns(out), unsafe { elements_mut(out) });
+            pass(elements(gate_up), columns(out), unsafe { elements_mut(out) });
         });
         Ok(())
     }
 
-    fn swiglu_backward(&self, gate_up: &Tensor, out: &Tensor) -> Result {
+    fn gate_backward(&self, gate: Gate, gate_up: &Tensor, out: &Tensor) -> Result {
         in_precision!(out.kind(), N => {
+            let pass = match gate {
+                Gate::Swiglu => passes::swiglu_backward::<N>,
+            };
             // SAFETY: see above.
-            unsafe { passes::swiglu_backward::<N>(elements_mut(gate_up), columns(out), elements_mut(out)) };
+            unsafe { pass(elements_mut(gate_up), columns(out), elements_mut(out)) };
         });
         Ok(())
     }

@@ -7,7 +7,7 @@
 use tch::{Device, Kind, Tensor};
 
 use super::interface::{
-    AdamWStep, Attention, AttentionShape, CachedAttention, Kernels, NormBackward, Result, SgdScalars,
+    AdamWStep, Attention, AttentionShape, CachedAttention, Gate, Kernels, NormBackward, Result, SgdScalars,
 };
 use super::muon::MuonStep;
 use super::plain::Plain;
@@ -18,14 +18,13 @@ use crate::transfer::send;
 mod attention;
 mod compile;
 mod launch;
+mod sums;
 
 use attention::{CudaAttention, CudaCache};
 pub use compile::compile;
 pub(crate) use launch::Module;
 use launch::{Grid, MOST_THREADS, PACK, WARP, launch};
-
-/// The threads of a kernel that sums the gradient of a weight over rows. More would write more partial sums.
-const SUMMING_THREADS: i64 = 1 << 18;
+use sums::{SUMMING_THREADS, add_parts, parts_of};
 
 pub(crate) struct Cuda(pub Module);
 
@@ -40,21 +39,6 @@ impl Cuda {
     pub fn caches(hd: usize, kind: Kind, device: Device) -> bool {
         hd.is_multiple_of(8) && !attends_in_fp32(hd, kind, device)
     }
-}
-
-/// Returns room for the parts of a weight's gradient, one row for each block, if the weight is trained.
-fn parts_of(dweight: Option<&Tensor>, blocks: i64) -> Result<Option<Tensor>> {
-    let room = |dweight: &Tensor| Tensor::f_empty([blocks, dweight.numel() as i64], (Kind::Float, dweight.device()));
-    dweight.map(room).transpose()
-}
-
-/// Adds the rows of [`parts_of`] to the weight's gradient.
-fn add_parts(module: Module, parts: Option<Tensor>, dweight: Option<&Tensor>) -> Result {
-    let Some((parts, dweight)) = parts.zip(dweight) else {
-        return Ok(());
-    };
-    let grid = Grid::new([dweight.numel().div_ceil(WARP as usize) as i64, 1], MOST_THREADS);
-    launch!(module, add_rows, grid, &parts, dweight)
 }
 
 impl Kernels for Cuda {
@@ -104,12 +88,13 @@ impl Kernels for Cuda {
         add_parts(self.0, parts, dweight)
     }
 
-    fn swiglu(&self, gate_up: &Tensor, out: &Tensor) -> Result {
-        launch!(self.0, swiglu, Grid::by_packs(out), gate_up, out)
+    fn gate(&self, gate: Gate, gate_up: &Tensor, out: &Tensor) -> Result {
+        self.0.launch(&gate.name(), Grid::by_packs(out), &[&gate_up, &out])
     }
 
-    fn swiglu_backward(&self, gate_up: &Tensor, out: &Tensor) -> Result {
-        launch!(self.0, swiglu_backward, Grid::by_packs(out), gate_up, out)
+    fn gate_backward(&self, gate: Gate, gate_up: &Tensor, out: &Tensor) -> Result {
+        let name = gate.name() + "_backward";
+        self.0.launch(&name, Grid::by_packs(out), &[&gate_up, &out])
     }
 
     fn cross_entropy(&self, logits: &Tensor, targets: &Tensor, scale: f32, losses: &Tensor) -> Result {

@@ -24,11 +24,11 @@ pub(crate) trait Kernels: Send {
 
     fn rms_norm_backward(&self, norm: &NormBackward<'_>) -> Result;
 
-    /// Writes `silu(gate) * up` to `out`, `[rows, ffn]`. Each row of `gate_up` holds gate, then up.
-    fn swiglu(&self, gate_up: &Tensor, out: &Tensor) -> Result;
+    /// Writes the gated product to `out`, `[rows, ffn]`. Each row of `gate_up` holds gate, then up.
+    fn gate(&self, gate: Gate, gate_up: &Tensor, out: &Tensor) -> Result;
 
     /// Replaces `gate_up` by its gradient, and `out`, which holds the output's gradient, by the output.
-    fn swiglu_backward(&self, gate_up: &Tensor, out: &Tensor) -> Result;
+    fn gate_backward(&self, gate: Gate, gate_up: &Tensor, out: &Tensor) -> Result;
 
     /// Turns `logits` `[rows, vocab]` into `scale` times the gradient of their cross-entropy, and writes that of each row
     /// to `losses` (fp32), in nats. Rows with a negative target (i64) do not count. On a GPU, the rows may have gaps.
@@ -57,6 +57,22 @@ pub(crate) trait Kernels: Send {
     fn sgd(&self, tensors: [&Tensor; 3], scalars: SgdScalars) -> Result;
 
     fn muon(&self, step: &MuonStep<'_>) -> Result;
+}
+
+/// The activation of a gated feed-forward layer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Gate {
+    /// `silu(gate) * up`
+    Swiglu,
+}
+
+impl Gate {
+    pub const ALL: &[Self] = &[Self::Swiglu];
+
+    /// Returns the name of its CUDA kernel.
+    pub fn name(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
 }
 
 /// The arguments of RMSNorm's backward pass.

@@ -13,7 +13,8 @@ const LARGE: usize = 4 << 20;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Memory {
     device: Device,
-    /// The most logits that exist at once. Each piece of them reads and writes the head's gradient, so few are best.
+    /// The most logits that exist at once. Each piece of them reads and writes the head's gradient, so few are best. With
+    /// `recompute`, a GPU takes half as many.
     pub logits: usize,
     /// Rows of logits begin at multiples of so many elements. Tensor cores need that, and a vocabulary may be odd.
     pub alignment: usize,
@@ -54,9 +55,10 @@ impl Memory {
             shape.kind.elt_size_in_bytes() as u128,
         );
         let own = element * (q + 2 * kv);
-        // In fp32, keys and values are repeated for their query heads. In bf16, the queries' gradient is summed in fp32.
+        // In fp32, keys and values are repeated for their query heads. In bf16, only their gradients are, and that of
+        // the queries is summed in fp32.
         let (kept, gradients) = match (attends_in_fp32(shape.h.hd, shape.kind, self.device), element) {
-            (false, _) => (own + element * q, own + 4 * q),
+            (false, _) => (own + element * q, own + 4 * q + u128::from(kv < q) * 2 * element * q),
             (true, 4) if q == kv => (own + 4 * q, own),
             (true, 4) => (own + 4 * 3 * q, own + 4 * 2 * q),
             (true, _) => (own + 4 * 4 * q + element * q, own + 4 * 3 * q),

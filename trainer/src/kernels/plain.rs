@@ -3,7 +3,7 @@
 use tch::{Device, Kind, Tensor};
 
 use super::interface::{
-    AdamWStep, Attention, AttentionShape, Kernels, NormBackward, Result, SgdScalars, no_activations,
+    AdamWStep, Attention, AttentionShape, Gate, Kernels, NormBackward, Result, SgdScalars, no_activations,
 };
 use super::libtorch::{fused_adamw, gradients};
 use super::muon::{Batch, MuonStep};
@@ -26,6 +26,12 @@ fn add(to: &Tensor, from: &Tensor) -> Result {
 
 fn normalised(x: &Tensor, weight: &Tensor, eps: f32) -> Result<Tensor> {
     x.f_rms_norm(weight.size(), Some(weight), f64::from(eps))
+}
+
+fn activated(gate: Gate, x: &Tensor) -> Result<Tensor> {
+    match gate {
+        Gate::Swiglu => x.f_silu(),
+    }
 }
 
 /// Returns the same values as the start of an autograd graph.
@@ -60,18 +66,19 @@ impl Kernels for Plain {
         norm.normed.map_or(Ok(()), |normed| write(normed, &out.f_detach()?))
     }
 
-    fn swiglu(&self, gate_up: &Tensor, out: &Tensor) -> Result {
+    fn gate(&self, gate: Gate, gate_up: &Tensor, out: &Tensor) -> Result {
         let halves = gate_up.f_chunk(2, 1)?;
-        halves[0].f_silu()?.f_mul_out(out, &halves[1]).map(drop)
+        activated(gate, &halves[0])?.f_mul_out(out, &halves[1]).map(drop)
     }
 
-    fn swiglu_backward(&self, gate_up: &Tensor, out: &Tensor) -> Result {
+    fn gate_backward(&self, gate: Gate, gate_up: &Tensor, out: &Tensor) -> Result {
         let halves = gate_up.f_chunk(2, 1)?;
-        let (gate, up) = (&halves[0], &halves[1]);
-        let mut silu = gate.f_silu()?;
-        write(gate, &gate.f_silu_backward(&out.f_mul(up)?)?)?;
-        let dup = out.f_mul(&silu)?;
-        write(out, &silu.f_mul_(up)?)?;
+        let (input, up) = ([leaf(&halves[0])?], &halves[1]);
+        let active = tch::with_grad(|| activated(gate, &input[0]))?;
+        write(&halves[0], &gradients(&active, &out.f_mul(up)?, &input)?[0])?;
+        let mut active = active.f_detach()?;
+        let dup = out.f_mul(&active)?;
+        write(out, &active.f_mul_(up)?)?;
         write(up, &dup)
     }
 

@@ -12,10 +12,14 @@ use super::{Positions, conversation_starts, inputs_and_targets, token_tensor};
 /// A GPU reads multiples of this many positions, because its libraries prepare their kernels anew for each shape.
 pub(super) const POSITIONS_ON_GPU: usize = 64;
 
-/// Returns how many positions of `sequences` the model must read, at least 1.
-pub(crate) fn needed_positions(sequences: &[Vec<u32>]) -> usize {
-    let last = |sequence: &Vec<u32>| sequence.iter().rposition(|token| token & NO_LOSS == 0);
-    sequences.iter().filter_map(last).fold(1, usize::max)
+/// Returns how many positions of `sequences` the model reads on `device`, at least 1.
+pub(crate) fn needed_positions(sequences: &[Vec<u32>], device: Device) -> usize {
+    let unit = if device.is_cuda() { POSITIONS_ON_GPU } else { 1 };
+    let needed = |sequence: &Vec<u32>| {
+        let last = sequence.iter().rposition(|token| token & NO_LOSS == 0);
+        last.unwrap_or(0).max(1).next_multiple_of(unit).min(sequence.len() - 1)
+    };
+    sequences.iter().map(needed).fold(1, usize::max)
 }
 
 /// Returns the tokens that the model is asked to predict.
@@ -50,11 +54,10 @@ impl Trimmed {
         let Some(columns) = batch.first().map(Vec::len) else {
             return Vec::new();
         };
-        let unit = if device.is_cuda() { POSITIONS_ON_GPU } else { 1 };
         let tokens = token_tensor(batch, columns, device);
         let starts = conversation_starts(batch, columns - 1).map(|starts| token_tensor(&[starts], columns - 1, device));
         let trim = |(number, sequences): (usize, &[Vec<u32>])| {
-            let seq = needed_positions(sequences).next_multiple_of(unit).min(columns - 1);
+            let seq = needed_positions(sequences, device);
             let own = |all: &Tensor| all.narrow(0, (number * micro) as i64, sequences.len() as i64);
             Self {
                 tokens: own(&tokens).narrow(1, 0, seq as i64 + 1),

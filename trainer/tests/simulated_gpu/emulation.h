@@ -55,7 +55,7 @@ std::deque<Fiber> fibers;
 jmp_buf scheduler;
 std::function<void()> body;
 const char* failure = nullptr;
-std::minstd_rand lots;
+std::minstd_rand lots;  // NOLINT(bugprone-random-generator-seed): a failure must repeat.
 
 // Returns to the scheduler. Unlike `swapcontext`, these jumps make no system call.
 void pause_as(State state) {
@@ -157,6 +157,7 @@ void emulate(void (*kernel)(Arguments...), unsigned most_threads, const simulate
 }  // namespace
 
 // The part of CUDA C++ that the kernels use.
+// NOLINTBEGIN(bugprone-reserved-identifier)
 #define __global__
 #define __device__
 #define __launch_bounds__(threads)
@@ -177,6 +178,7 @@ inline float __uint_as_float(unsigned bits) { return std::bit_cast<float>(bits);
 inline float __fdividef(float a, float b) { return a / b; }
 inline float rsqrtf(float value) { return 1 / sqrtf(value); }
 #define __expf expf
+// NOLINTEND(bugprone-reserved-identifier)
 
 #define CHECK(condition) \
   if (!(condition)) failure = #condition, pause_as(State::Done)

@@ -15,7 +15,7 @@ use super::terminal::{ERASE_REST, is_screen};
 /// The default of `--log`. iroh's relay transport often logs an error while it shuts down in good order; the peer itself
 /// reports a relay that cannot be reached.
 pub const DEFAULT_LOG: &str = concat!(
-    "murmur=info,observer=warn,coordinatorless=warn,gradient_verify=info,datasets=info,",
+    "murmur=info,observer=warn,coordinatorless=warn,gradient_verify=info,datasets=info,trainer=warn,",
     "iroh_blobs=off,iroh::socket::transports::relay=off,error"
 );
 

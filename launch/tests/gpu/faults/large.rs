@@ -43,11 +43,11 @@ fn a_card_of_24_gb_with_a_desktop_takes_half_the_batch_at_once_and_8_bytes_a_par
     let home = tiny_home();
     let gpu = Gpu::simulated().with("MEMORY", 25.39e9).with("TAKEN", 1e9);
     let options = [
-        "--set=training.batch_sequences=16",
+        "--set=training.batch_sequences=32",
         "--set=training.optimizer.kind=adamw",
     ];
     let (said, large) = train(&gpu, home.path(), "large", &options);
-    assert!(said.contains("with the whole model, 8 sequences at a time"), "{said}");
+    assert!(said.contains("with the whole model, 16 sequences at a time"), "{said}");
     let (_, tiny) = train(&gpu, home.path(), "run", &[]);
     let bytes = (large - tiny) as f64 / PARAMETERS;
     println!("{bytes:.2} bytes of main memory for each parameter");

@@ -6,7 +6,7 @@
 use tch::{Kind, Tensor};
 
 use super::launch::{Grid, Module, PACK, THREADS, launch, parts};
-use super::{SUMMING_THREADS, add_parts, parts_of};
+use super::sums::{SUMMING_THREADS, add_parts, parts_of};
 use crate::device::attends_in_fp32;
 use crate::kernels::interface::{Attention, AttentionShape, CachedAttention, Reading, Result, no_activations};
 use crate::kernels::libtorch::{Pieces, gradients};

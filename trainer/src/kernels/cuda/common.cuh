@@ -43,6 +43,7 @@ struct InOut : Matrix<T> {};
 constexpr int PACK = 8, WARP = 32, MOST_THREADS = 1024;
 
 #define KERNEL(name, threads) extern "C" __global__ void __launch_bounds__(threads) name
+// NOLINTNEXTLINE(bugprone-macro-parentheses): the argument is a name.
 #define EACH(i) _Pragma("unroll") for (int i = 0; i < PACK; i++)
 
 // Consecutive values of a row, as they are stored. A thread moves them with one or two instructions.
@@ -119,7 +120,7 @@ __device__ inline void store(const Matrix<T>& matrix, Index row, Index column, I
 __device__ inline Index own_column() { return (static_cast<Index>(blockIdx.x) * blockDim.x + threadIdx.x) * PACK; }
 
 // Loops over the rows that this block takes along the grid's second axis.
-#define OWN_ROWS(row, matrix) for (Index row = blockIdx.y; row < (matrix).rows; row += gridDim.y)
+#define OWN_ROWS(row, matrix) for (Index row = blockIdx.y; (row) < (matrix).rows; (row) += gridDim.y)
 
 struct Sum {
   __device__ float operator()(float a, float b) const { return a + b; }

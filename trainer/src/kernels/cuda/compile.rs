@@ -13,7 +13,7 @@ const SOURCE: &str = concat!(
     include_str!("common.cuh"),
     include_str!("norm.cu"),
     include_str!("rotation.cu"),
-    include_str!("swiglu.cu"),
+    include_str!("gate.cu"),
     include_str!("cross_entropy.cu"),
     include_str!("embedding.cu"),
     include_str!("optimizers.cu"),

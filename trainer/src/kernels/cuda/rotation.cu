@@ -25,7 +25,7 @@ struct Share {
   __device__ Share(Index q_dim, Index kv_dim, Index head_dim, int lanes) : hd(head_dim) {
     const Index start = blockIdx.x * hd;
     part = start < q_dim ? 0 : start < q_dim + kv_dim ? 1 : 2;
-    in_head = threadIdx.x % lanes * PACK;
+    in_head = static_cast<Index>(threadIdx.x % lanes) * PACK;
     in_qkv = start + in_head;
     in_part = in_qkv - (part == 0 ? 0 : q_dim + (part - 1) * kv_dim);
     count = hd / 2 - in_head;

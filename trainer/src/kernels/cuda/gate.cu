@@ -1,4 +1,4 @@
-// SwiGLU: `out = silu(gate) * up`. Each row of `gate_up` holds gate, then up.
+// The gates of a feed-forward layer, each under the name that `Gate` gives it. Each row of `gate_up` holds gate, then up.
 
 __device__ inline float sigmoid(float x) { return __fdividef(1.0f, 1.0f + __expf(-x)); }
 
