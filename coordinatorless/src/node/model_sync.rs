@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
 
-use super::context::{Context, Next};
-use super::disk::snapshots::{SnapshotEntry, is_certified, snapshots};
+use super::context::{Context, Next, on_disk};
+use super::disk::snapshots::{SnapshotEntry, is_certified, list_fetched, snapshots};
 use super::exchange::fetch::{fetch_record, transfer_timeout};
 use super::exchange::providers::connected_first;
 use super::trainer::{ModelSource, RecordWithShards, TrainerCommand};
@@ -260,8 +260,26 @@ pub(super) fn source_for_trainer(
     async move {
         let source = find_source(&net, &store, round, &others, spacing, Shards::InStore).await?;
         loans.add(&source);
+        if let Some(fetched) = unlisted_base(&store, &source, spacing) {
+            // The list must name no blob that a crash can lose.
+            net.flush_blobs().await.map_err(|error| error.to_string())?;
+            let listed = on_disk(move || list_fetched(&store, fetched)).await;
+            listed.map_err(|error| error.to_string())?;
+        }
         Ok(source)
     }
+}
+
+/// Returns the snapshot with which a source begins, if another peer has offered it.
+fn unlisted_base(store: &Store, source: &ModelSource, spacing: u64) -> Option<SnapshotEntry> {
+    let [own, next] = [source.round, source.round.next()].map(|round| store.record(round).ok().flatten());
+    let entry = SnapshotEntry {
+        branch: own?.record.slot.branch,
+        round: source.round,
+        model_root: next?.record.model_root,
+        model_len: source.snapshot.as_ref()?.len() as u64,
+    };
+    (entry.round.0.is_multiple_of(spacing) && !snapshots(store).contains(&entry)).then_some(entry)
 }
 
 /// Finds the source of the model after `round`, but fetches no contributions: the records have no shards. [`read_record`]
@@ -296,7 +314,8 @@ async fn find_source(
     spacing: u64,
     shards: Shards,
 ) -> Result<ModelSource, String> {
-    let reach = max_records_after_snapshot(spacing);
+    // A peer that has loaded its model at the limit writes its next snapshot up to `spacing` rounds later, and may stop before.
+    let reach = max_records_after_snapshot(spacing).saturating_add(spacing);
     let mut usable = usable(store, round, snapshots(store));
     let newest = usable.last().map_or(Round(0), |newest| newest.round);
     if round.0.saturating_sub(newest.0) <= spacing || last_restore(store, round.previous(), round).is_some() {

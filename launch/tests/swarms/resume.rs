@@ -238,3 +238,29 @@ fn a_fine_tuning_keeps_its_best_model_and_names_it_beside_a_worse_one() {
     };
     assert!(loss("best") < loss("last"));
 }
+
+/// No round is played after the founder's fiftieth, so the returning peer writes no snapshot of its own.
+#[test]
+fn a_peer_that_has_returned_starts_from_its_own_folder_and_serves_its_model() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    run_file(home, "tiny", "\nmax_inner_steps = 1\n[storage]\nsnapshot_rounds = 8\n");
+    let ticket = |name| String::from_utf8(murmur(home, &["ticket", "--dir", name]).stdout).unwrap();
+    let trains_until = |args: &[&str]| assert_eq!(ends_within(&mut up(home, "a", args).0, 300), Some(0));
+    let serves = |name: &str, words: &[&str], round: &str| {
+        let _ = fs::remove_file(home.join(name).join("status.json"));
+        let peer = up(home, name, &[&["join", "--no-training"], words].concat());
+        wait(home, name, &[round]);
+        peer
+    };
+    trains_until(&["new", "run.toml", "--rounds=2"]);
+    let founder = serves("a", &[], "round>=2");
+    drop(serves("b", &[ticket("a").trim()], "round>=2"));
+    drop(founder);
+    trains_until(&["join", "--no-training=false", "--rounds=50"]);
+    let founder = serves("a", &[], "round>=50");
+    leave(home, "b", serves("b", &[ticket("a").trim()], "round>=50"));
+    drop(founder);
+    let _returned = serves("b", &[], "round>=50");
+    let _newcomer = serves("c", &[ticket("b").trim()], "round>=50");
+}

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use super::snapshots::{SnapshotEntry, set_snapshots, snapshot_file, snapshots};
+use super::snapshots::{SnapshotEntry, change_snapshots, snapshot_file};
 use crate::config::RunConfig;
 use crate::node::model_sync::max_records_after_snapshot;
 use crate::store::{Store, StoreError};
@@ -29,22 +29,16 @@ pub(in crate::node) fn add_snapshot(
     mut keep: HashSet<Hash>,
     is_fetched: impl Fn(Hash) -> bool,
 ) -> Result<HashSet<Hash>, StoreError> {
-    let mut all = snapshots(store);
-    // The list may have snapshots of this round or later. They belong to a branch that this peer left.
-    all.retain(|entry| entry.round < new.round);
-    all.push(new);
-    let finality = config.membership.finality_rounds;
-    // Anybody can ask for a snapshot, so fetches keep only one more on the disk.
-    let is_wanted = all
-        .iter()
-        .rev()
-        .nth(MIN_SNAPSHOTS)
-        .is_some_and(|entry| is_fetched(entry.model_root));
-    let spacing = config.storage.snapshot_rounds;
-    superseded(&mut all, MIN_SNAPSHOTS + usize::from(is_wanted), finality, |entry| {
-        is_young(folder, entry)
-    });
-    set_snapshots(store, &all)?;
+    let (finality, spacing) = (config.membership.finality_rounds, config.storage.snapshot_rounds);
+    let all = change_snapshots(store, |all| {
+        // The list may have snapshots of this round or later. They belong to a branch that this peer left.
+        all.retain(|entry| entry.round < new.round);
+        all.push(new);
+        // Anybody can ask for a snapshot, so fetches keep only one more on the disk.
+        let third = all.iter().rev().nth(MIN_SNAPSHOTS);
+        let least = MIN_SNAPSHOTS + usize::from(third.is_some_and(|entry| is_fetched(entry.model_root)));
+        superseded(all, least, finality, |entry| is_young(folder, entry));
+    })?;
     keep.extend(all.iter().map(|entry| entry.model_root));
     let (bases, tip) = (
         bases(&all, MIN_SNAPSHOTS, spacing),

@@ -1,6 +1,7 @@
-//! The list of the model's snapshots: those that this peer has, and those that other peers offered when it joined.
+//! The list of the model's snapshots: those that this peer has, and those that it has taken from other peers.
 
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 use crate::store::{Store, StoreError};
 use crate::types::*;
@@ -32,6 +33,30 @@ pub fn snapshots(store: &Store) -> Vec<SnapshotEntry> {
 /// Replaces the list of snapshots.
 pub(in crate::node) fn set_snapshots(store: &Store, entries: &[SnapshotEntry]) -> Result<(), StoreError> {
     store.meta_put(SNAPSHOTS, &serde_json::to_vec(entries).unwrap_or_default())
+}
+
+/// Changes the list of snapshots, and returns the new list. Tasks that do so at the same time take turns.
+pub(in crate::node) fn change_snapshots(
+    store: &Store,
+    change: impl FnOnce(&mut Vec<SnapshotEntry>),
+) -> Result<Vec<SnapshotEntry>, StoreError> {
+    static TURN: Mutex<()> = Mutex::new(());
+    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut all = snapshots(store);
+    change(&mut all);
+    set_snapshots(store, &all).map(|()| all)
+}
+
+/// Lists a snapshot that this peer has fetched, unless it has one that is as new. The peer can then start from it, and serve it.
+pub(in crate::node) fn list_fetched(store: &Store, fetched: SnapshotEntry) -> Result<(), StoreError> {
+    let list = |all: &mut Vec<SnapshotEntry>| {
+        let is_as_new = |entry: &SnapshotEntry| entry.round >= fetched.round && is_certified(store, entry);
+        if is_certified(store, &fetched) && !all.iter().any(is_as_new) {
+            all.retain(|entry| entry.round < fetched.round);
+            all.push(fetched);
+        }
+    };
+    change_snapshots(store, list).map(drop)
 }
 
 /// Returns whether the record after the snapshot confirms it: each record contains the root of the model before its
