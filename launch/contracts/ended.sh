@@ -31,6 +31,7 @@ says "$said" "points, which cost"
 contract=$(grep -oP 'in the contract \K\w+' <<<"$said")
 [[ "$(balance "$contract")" == "$MONEY" ]] || fail "the contract has $(balance "$contract")"
 price=$(number price)
+cp -a "$place/founder" "$place/stopped"
 
 "$program" join --dir "$place/founder" "${LOCAL[@]}" >"$place/founder.log" 2>&1 9>&- &
 peers=($!)
@@ -41,6 +42,7 @@ peers+=($!)
 for peer in "${peers[@]}"; do
   wait "$peer" || fail "a peer has not ended with exit code 0: $(tail -n 20 "$place"/*.log)"
 done
+refuses "would pay nobody" offer 1000000000 1 --ticket none --dir "$place/founder"
 # The budget would have another price now.
 refuses "has made the same offer before" "${offer[@]}" --budget 50.5 "${send[@]}"
 
@@ -77,6 +79,7 @@ refuses "from $due" murmur payout refund "${send[@]}"
 "$cast" rpc anvil_setCode "$coin" "$("$forge" inspect Glutton deployedBytecode)" >/dev/null
 # The provider may hide the newest blocks.
 "$cast" rpc anvil_mine 8 >/dev/null
+refuses "members may have earned" "$program" payout refund "$contract" "${send[@]}" --dir "$place/stopped"
 refuses "far more than usual" murmur payout refund "${send[@]}"
 expected=$(python3 -c "print($(balance "$sponsor") + $(number unearned))")
 murmur payout refund "$contract" "${send[@]}"

@@ -35,6 +35,12 @@ check_kind private "the last member online" no --private
 check_kind open "the sole validator" yes --open --set verification.audit_permille=100 --set verification.verdict_rounds=8 --set rewards.vesting_rounds=32
 echo "only an open run's ticket is published unasked, and no offer trusts one key unasked"
 
+refuses "it has stopped" calls friends --trust-one-key
+calls friends --trust-one-key --since 0 >/dev/null || fail "an offer with --since needs a running peer"
+"$program" join --dir "$place/friends" "${LOCAL[@]}" >"$place/friends.log" 2>&1 9>&- &
+"$program" wait --dir "$place/friends" --until healthy --timeout 120
+echo "an offer from now on needs a peer that follows the run"
+
 refuses "takes only a ticket" calls friends --trust-one-key --ticket "$place/ticket.txt"
 refuses "needs a ticket" calls friends --trust-one-key --publish-address
 # The printed approval would give any address the right to take the money.

@@ -41,14 +41,14 @@ killed() {
 # ---- mistakes cost nothing
 
 terms=(--price 1 --sponsor "$sponsor" --ticket none --trust-one-key)
-refuses "is no contract" send offer --offers "$sponsor" --token "$coin" --amount 1 "${terms[@]}"
-refuses "cannot read the token" send offer --offers "$offers" --token "$sponsor" --amount 1 "${terms[@]}"
-refuses "has only 1,000,000,000,000,000,000,000,000 USD" send offer --offers "$offers" --token "$coin" --amount "2$(printf %030d 0)" "${terms[@]}"
+refuses "is no contract" send offer --offers "$sponsor" --token "$coin" --amount 1 --since 0 "${terms[@]}"
+refuses "cannot read the token" send offer --offers "$offers" --token "$sponsor" --amount 1 --since 0 "${terms[@]}"
+refuses "has only 1,000,000,000,000,000,000,000,000 USD" send offer --offers "$offers" --token "$coin" --amount "2$(printf %030d 0)" --since 0 "${terms[@]}"
 [[ "$("$cast" nonce "$sponsor")" == 2 ]] || fail "a refused offer has sent a transaction"
 [[ "$("$program" offer --help && "$program" work --help && "$program" payout claim --help)" != *SECRET* ]] || fail "--help shows the URL"
 # The token refuses to raise an allowance that an earlier attempt has left.
 "$cast" send --private-key "$(<"$place/key")" "$coin" 'approve(address,uint256)' "$offers" 1 >/dev/null
-killed "$(money_of "$(created "$offers" 1)")" offer --offers "$offers" --token "$coin" --amount 50 "${terms[@]}"
+killed "$(money_of "$(created "$offers" 1)")" offer --offers "$offers" --token "$coin" --amount 50 --since 0 "${terms[@]}"
 
 # ---- two sponsors: one pays for all points, the other for those after the first statement
 

@@ -98,6 +98,8 @@ pub struct NodeStatus {
     pub alive: Vec<PeerId>,
     /// The voters' weights.
     pub weights: Vec<(PeerId, u64)>,
+    /// Whether the voters confirm that `chain` has the run's newest records.
+    pub is_up_to_date: bool,
     /// The reports of the validators that are alive.
     pub duties: Vec<(PeerId, Duty)>,
     /// The finished round that this leaving peer must still open to the validators.

@@ -170,6 +170,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "commands::help",
             "commands::rest",
             "commands::ledger",
+            "commands::current",
             "commands::payout",
             "commands::status",
             "commands::invite",

@@ -1,6 +1,7 @@
 //! Commands that need no libtorch, and the options that all commands have. Each module defines the arguments of its commands and runs them. The
 //! doc comments of arguments are the `--help` texts, and `help` describes the commands themselves.
 
+mod current;
 mod help;
 pub mod invite;
 pub mod ledger;

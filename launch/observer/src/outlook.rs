@@ -39,6 +39,9 @@ pub struct Outlook {
     /// Present while the run waits for members before its first round.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gathered: Option<Gathered>,
+    /// Whether the voters confirm that this peer has the newest records. Absent if they do not.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_up_to_date: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,5 +1,6 @@
 //! A peer's directory: the paths in it, and its settings (`key`, `run.toml`, `peer.toml`).
 
+mod address;
 mod disk;
 mod key;
 mod options;
@@ -14,12 +15,13 @@ use anyhow::{Context, Result};
 use clap::Args;
 use coordinatorless::types::RunId;
 
+pub use self::address::payout_address;
 pub(crate) use self::disk::write_with_mode;
 pub(crate) use self::disk::{Absence, last_holder};
 pub use self::disk::{free_disk, is_in_use, is_shown, mark_as_shown, read_whole, write_in_parts, write_whole};
 pub use self::options::{MachineOptions, NetworkOptions, OwnSettings};
 pub use self::values::KnownPeer;
-pub use self::values::{Following, PublicAddress, payout_address};
+pub use self::values::{Following, PublicAddress};
 use crate::folders::data_home;
 use crate::output::usage;
 

@@ -103,11 +103,12 @@ impl PeerView {
                 text,
             }));
         }
-        // Only a peer that follows the run knows who has its text, and how the validators are doing.
+        // Only a peer that follows the run knows who has its text, how the validators are doing, and whether it lacks records.
         let is_listening = status.as_ref().is_some_and(Status::is_listening);
         let outlook = Outlook::read(path).map(|outlook| Outlook {
             text: outlook.text.filter(|_| is_listening),
             margins: outlook.margins.filter(|_| is_listening),
+            is_up_to_date: outlook.is_up_to_date && is_listening,
             ..outlook
         });
         let can_rest = match (published, &outlook) {

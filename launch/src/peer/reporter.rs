@@ -779,6 +779,7 @@ impl Reporter {
             can_rest: self.invocation.can_rest(),
             margins: Margins::of(chain, &node.duties),
             gathered: self.gathering.gathered(),
+            is_up_to_date: node.is_up_to_date,
             ..Outlook::of(chain, &self.context.config, &self.me, self.checkup.place)
         };
         if votes::may_yield(chain) || !self.checkup.awaited_voters.borrow().is_empty() {

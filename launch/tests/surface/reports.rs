@@ -51,7 +51,7 @@ fn reports_about_a_peer_and_its_model_have_their_released_fields() {
     );
     let address = "0x0000000000000000000000000000000000000001";
     let offer = format!(
-        "offer --dir peer --offers {address} --token {address} --sponsor {address} --price 1 --amount 1 --trust-one-key"
+        "offer --dir peer --offers {address} --token {address} --sponsor {address} --price 1 --amount 1 --since 0 --trust-one-key"
     );
     let first = [
         ("status", "status --dir peer"),

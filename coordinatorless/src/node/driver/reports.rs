@@ -72,6 +72,7 @@ impl Driver {
             last: self.last.clone(),
             alive: self.state.alive(self.now()),
             weights: self.state.voters().iter().collect(),
+            is_up_to_date: self.state.is_up_to_date(self.now()),
             duties: self.state.duties(self.now()),
             unopened: self.unopened_round(),
             traffic: self.context.net.traffic(),

@@ -62,6 +62,24 @@ impl State {
         heartbeat.is_some_and(|one| one.slot.branch == slot.branch && one.tip_round >= slot.round)
     }
 
+    /// Whether this peer has the run's newest records, apart from one that may have been decided a moment ago. Voters with a
+    /// quorum must be alive, and most of the weight of the others whose heartbeats arrive here must have no later record.
+    pub(crate) fn is_up_to_date(&self, now: Micros) -> bool {
+        let (voters, agreed, me) = (&self.ctx.voters, &self.ctx.chain.agreed, self.ctx.me());
+        let own = voters.weight_of(&me);
+        let (mut alive, mut heard, mut level) = (own, 0, 0);
+        for (id, weight) in voters.iter().filter(|(id, _)| *id != me && self.is_alive(now, id)) {
+            alive += weight;
+            let is_fresh = !self.peers.has_stale_heartbeat(&self.ctx, &id);
+            if let Some(heartbeat) = self.peers.heartbeat(&id).filter(|_| is_fresh) {
+                heard += weight;
+                let is_level = heartbeat.slot.branch == agreed.branch && heartbeat.tip_round <= agreed.round.next();
+                level += weight * u64::from(is_level);
+            }
+        }
+        voters.quorum(own) || (voters.quorum(alive) && 2 * level > heard)
+    }
+
     /// The living members whose contributions this peer still lacks, if they are few and the round waits only for them.
     pub(crate) fn awaited(&self, now: Micros) -> Vec<PeerId> {
         let (working, held) = (&self.ctx.assignment.members, &self.contributions);

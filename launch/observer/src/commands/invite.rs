@@ -9,11 +9,10 @@ use coordinatorless::chain::guests::GuestList;
 use coordinatorless::config::RunConfig;
 use coordinatorless::config::steering::MAX_KEYS;
 use coordinatorless::pass::{Pass, unix_time};
-use coordinatorless::store::Store;
 use coordinatorless::ticket::Ticket;
 use serde_json::json;
 
-use super::ledger::state_after;
+use super::current::last_state;
 use crate::output::{count, print_json, quoted, time, usage};
 use crate::owners::Owners;
 use crate::passes::{USUAL_DAYS, sign_pass};
@@ -45,16 +44,6 @@ pub struct InviteArgs {
 /// Returns the guest list after a peer's last record; `None` if its run is public.
 pub(super) fn guest_list(dir: &PeerDir) -> Result<Option<GuestList>> {
     last_state(dir).map(|(state, config)| state.guest_list(&config))
-}
-
-/// Returns the state after a peer's last record, and its run's first settings.
-pub(super) fn last_state(dir: &PeerDir) -> Result<(ChainState, RunConfig)> {
-    let agreed = dir.agreed_config()?;
-    let state = match Store::open_read_only(dir.path()).map_err(usage)?.tip()? {
-        Some(_) => state_after(dir, None)?,
-        None => ChainState::genesis_of(agreed.id(), &agreed.settings),
-    };
-    Ok((state, agreed.settings))
 }
 
 /// Returns the options that a guest of this peer needs after the ticket, each with a space before it. All members must name

@@ -21,7 +21,7 @@ use coordinatorless::types::{Round, RunId};
 use self::journal::Journal;
 use self::once::{Offer, approval};
 use self::ticket::TicketArgs;
-use super::invite::last_state;
+use super::current::{doubt, last_state};
 use super::payout::accepted::{AllSeries, Signed, ledger_at_statement};
 use super::payout::contract::Contract;
 use super::payout::known::remember;
@@ -102,11 +102,18 @@ pub fn run(args: &OfferArgs) -> Result<()> {
     let sponsor = args.sponsor.or(key.as_ref().map(EvmKey::address));
     let sponsor =
         sponsor.ok_or_else(|| usage("add --send --key-file FILE, or name your wallet's account with --sponsor"))?;
+    let last = last_state(&dir)?.0.agreed.round;
+    if args.since.is_none_or(|since| since > last.0)
+        && let Some(doubt) = doubt(&dir)?
+    {
+        return Err(usage(format!("this offer needs current records, but {doubt}")));
+    }
     if args.since.is_none() {
         trust::await_signers(&dir)?;
     }
     let (offer, points) = describe_offer(args, &dir, sponsor)?;
     let Some(rpc) = &args.rpc else {
+        budget::must_pay_somebody(points.rest)?;
         warn_of_misfit(&offer, &points);
         return print_calls(None, &offer, args.json);
     };
@@ -177,6 +184,9 @@ impl<'a> Draft<'a> {
     /// Gives a budget its price, which is the `earlier` one in a repeated command. Then says what the offer costs and pays.
     /// Returns whether it has warned of the price.
     fn present(&mut self, dir: &PeerDir, earlier: Option<u128>, sender: Address) -> Result<bool> {
+        if earlier.is_none() {
+            budget::must_pay_somebody(self.points.rest)?;
+        }
         if self.args.budget.is_some() {
             let price = earlier.map_or_else(|| budget::price_for(self.offer.amount, self.points.rest), Ok)?;
             self.offer.terms.price = U256::from(price);
@@ -359,7 +369,12 @@ fn describe_offer(args: &OfferArgs, dir: &PeerDir, sponsor: Address) -> Result<(
         [.., before, last] => last.statement.points.saturating_sub(before.statement.points),
         _ => 0,
     };
-    let earned = accepted.all_points.saturating_sub(latest.points);
+    // After the end, points that no statement has never become final.
+    let payable = match accepted.statements.last().filter(|_| state.has_ended(&config)) {
+        Some(last) => last.statement.points,
+        None => accepted.all_points,
+    };
+    let earned = payable.saturating_sub(latest.points);
     let rest = budget::future_points(&state, &config).map(|future| future.saturating_add(earned));
     let offer = Offer {
         offers: args.offers.unwrap_or_else(standard_offers),

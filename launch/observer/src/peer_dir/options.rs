@@ -8,7 +8,8 @@ use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use coordinatorless::names::Name;
 use serde::{Deserialize, Serialize};
 
-use super::values::{Following, KnownPeer, PublicAddress, Span, Written, payout_address, switch};
+use super::address::payout_address;
+use super::values::{Following, KnownPeer, PublicAddress, Span, Written, switch};
 use crate::allowance::{Hours, TrafficLimit};
 use crate::arguments::with_absence;
 use crate::output::Bytes;

@@ -7,8 +7,6 @@ use std::net::SocketAddr;
 use std::str::FromStr;
 use std::time::Duration;
 
-use coordinatorless::config::is_payout_address;
-use coordinatorless::evm::Address;
 use coordinatorless::ticket::PeerAddr;
 use coordinatorless::types::PeerId;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -111,17 +109,6 @@ impl FromStr for Following {
             _ if parts().all(is_beginning) => Ok(Self::Digits(text.to_owned())),
             _ => Err("expected stewards, none, or ids in hexadecimal digits with commas between them"),
         }
-    }
-}
-
-pub fn payout_address(text: &str) -> Result<String, String> {
-    if text.starts_with("0x") {
-        // Notices typing errors: the capital letters of an address are its checksum.
-        text.parse::<Address>().map_err(|error| error.to_string())?;
-    }
-    match is_payout_address(text) {
-        true => Ok(text.to_owned()),
-        false => Err("expected at most 64 printable ASCII characters".to_owned()),
     }
 }
 

@@ -64,6 +64,11 @@ pub(super) fn check(local: &OwnSettings) -> Result<()> {
     devices(local.device.as_deref())?;
     threads(local.threads)?;
     network::relay(local.relay.as_deref())?;
+    if let Some(Err(why)) = local.payout_address.as_deref().map(observer::peer_dir::payout_address) {
+        return Err(usage(format!(
+            "payout_address in peer.toml: {why}. --payout-address replaces it"
+        )));
+    }
     match std::env::var("TZ") {
         Ok(zone) if local.has_hours() && !is_zone(&zone) => Err(usage(format!(
             "--hours: TZ={zone:?} is no time zone that this computer knows, so the peer would work in the wrong hours. Correct it, as in TZ=America/New_York, or install the package tzdata"

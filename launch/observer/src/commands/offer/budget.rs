@@ -65,24 +65,26 @@ fn audited_millionths(validators: u128, rounds: u128, usual: u128) -> u128 {
     (usual + newcomers).min(MILLION * validators)
 }
 
+/// Refuses an offer for no points, whose money would only be locked (exit code 2).
+pub fn must_pay_somebody(points: Option<u128>) -> Result<()> {
+    match points {
+        Some(0) => Err(usage(
+            "the run earns no more points, so this offer would pay nobody. To pay for its earlier points, add --since 0",
+        )),
+        _ => Ok(()),
+    }
+}
+
 /// Returns the price, with three digits, at which a budget pays for these points and the reserve.
 ///
 /// # Errors
 /// The run has no end or no points left, or no contract can have that price (exit code 2).
 pub fn price_for(budget: u128, points: Option<u128>) -> Result<u128> {
-    let points = match points {
-        None => {
-            return Err(usage(
-                "--budget is for the rest of the run, and this run has no end. Give it one with `murmur propose --set end_tokens=N`, or use --price and --amount",
-            ));
-        }
-        Some(0) => {
-            return Err(usage(
-                "the run earns no more points, so --budget would pay nobody. To pay for its earlier points, add --since 0",
-            ));
-        }
-        Some(points) => U256::from(points) * U256::from(100 + RESERVE_PERCENT),
-    };
+    must_pay_somebody(points)?;
+    let points = points.ok_or_else(|| {
+        usage("--budget is for the rest of the run, and this run has no end. Give it one with `murmur propose --set end_tokens=N`, or use --price and --amount")
+    })?;
+    let points = U256::from(points) * U256::from(100 + RESERVE_PERCENT);
     let price = U256::from(budget) * U256::from(100 * PRICED_POINTS) / points;
     match u128::try_from(price) {
         Ok(0) => Err(usage("--budget is too small for a price above 0; offer more")),

@@ -8,7 +8,7 @@ use coordinatorless::chain::statements::{Signer, Statement, voters_hash};
 
 use coordinatorless::chain::Authority;
 
-use crate::commands::invite::last_state;
+use crate::commands::current::last_state;
 use crate::commands::payout::accepted::Accepted;
 use crate::commands::payout::keys::{FewestKeys, keys_in_words};
 use crate::output::{complain, usage};

@@ -155,7 +155,9 @@ fn claims(
         };
         let before = funds.cost(settled);
         let place = |points: &[FinalPoints]| points.iter().position(|one| one.member == member);
-        if let Some(at) = place(whole).filter(|at| whole[*at].points > settled) {
+        // A claim for no money would only cost a fee, unless an advance or a share depends on it.
+        let is_worthwhile = |points| funds.cost(points) > before || advance > 0 || place(part).is_some();
+        if let Some(at) = place(whole).filter(|at| whole[*at].points > settled && is_worthwhile(whole[*at].points)) {
             let one = &whole[at];
             calls.push(Call {
                 what: format!("Pay {} for {}", one.account, count(one.points - settled, "point")),

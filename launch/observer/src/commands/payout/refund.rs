@@ -11,6 +11,7 @@ use super::contract::Contract;
 use super::known::ContractArgs;
 use super::sending::{Call, SendArgs, announce, report};
 use super::state::Update;
+use crate::commands::current::{doubt, last_state};
 use crate::ethereum::abi::{refundCall, sponsorCall};
 use crate::peer_dir::PeerDir;
 
@@ -18,7 +19,7 @@ use crate::peer_dir::PeerDir;
 pub struct RefundArgs {
     #[command(flatten)]
     contract: ContractArgs,
-    /// Also take back the money for signed points that the contract has not heard of. It needs the contract's address.
+    /// Also take back the money for signed points that the contract has not heard of, or that this peer may not know. It needs the contract's address.
     #[arg(long, requires = "contract")]
     leave_unpaid: bool,
     #[command(flatten)]
@@ -38,13 +39,32 @@ pub fn date(secs: u128) -> String {
 
 pub fn run(args: &RefundArgs) -> Result<()> {
     let dir = args.contract.node.dir.find()?;
-    let all = (!args.leave_unpaid).then(|| AllSeries::read(&dir)).transpose()?;
+    let records = (!args.leave_unpaid).then(|| Records::read(&dir)).transpose()?;
     args.contract
-        .for_each(&dir, |contract| refund(args, &dir, all.as_ref(), &contract))
+        .for_each(&dir, |contract| refund(args, &dir, records.as_ref(), &contract))
 }
 
-/// Refuses while a statement in `all` would give members some of the money.
-fn refund(args: &RefundArgs, dir: &PeerDir, all: Option<&AllSeries>, contract: &Contract) -> Result<()> {
+/// What a peer knows of the members' signed points.
+struct Records {
+    /// Why there may be later points.
+    doubt: Option<String>,
+    all: AllSeries,
+}
+
+impl Records {
+    fn read(dir: &PeerDir) -> Result<Self> {
+        let (doubt, (state, _)) = (doubt(dir)?, last_state(dir)?);
+        let of_branch =
+            "members with at most half of the votes went on alone here, and the others may have gone on elsewhere";
+        Ok(Self {
+            doubt: state.authority.contested().map(|_| of_branch.to_owned()).or(doubt),
+            all: AllSeries::read(dir)?,
+        })
+    }
+}
+
+/// Refuses while a statement in `records` would give members some of the money, or while there may be later ones.
+fn refund(args: &RefundArgs, dir: &PeerDir, records: Option<&Records>, contract: &Contract) -> Result<()> {
     let (funds, left, json) = (contract.funds()?, contract.unearned()?, args.contract.node.json);
     let sponsor = Address(contract.node().ask(contract.address, &sponsorCall {})?.into());
     if !contract.is_named && args.send.key()?.is_some_and(|key| key.address() != sponsor) {
@@ -61,7 +81,7 @@ fn refund(args: &RefundArgs, dir: &PeerDir, all: Option<&AllSeries>, contract: &
         );
         return report(&[], &[], json);
     }
-    let statements = all.map(AllSeries::statements).unwrap_or_default();
+    let statements = records.map(|records| records.all.statements()).unwrap_or_default();
     let newest = Update::plan(contract, &funds, &statements)?.newest();
     let stated = newest.map_or(0, |signed| funds.cost(signed.statement.points));
     let owed = stated.saturating_sub(funds.cost(contract.points())).min(left);
@@ -76,6 +96,12 @@ fn refund(args: &RefundArgs, dir: &PeerDir, all: Option<&AllSeries>, contract: &
         bail!(
             "nothing was returned, because the contract keeps its {amount} for four weeks after its last statement. Repeat this command from {} on",
             date(due)
+        );
+    }
+    if let Some(doubt) = records.and_then(|records| records.doubt.as_ref()) {
+        bail!(
+            "nothing was returned, because members may have earned some of the contract's {amount}; {doubt}. If the other peers are gone for good, add {} --leave-unpaid",
+            contract.address
         );
     }
     let calls = [Call {
