@@ -107,7 +107,7 @@ fn a_peer_names_its_card_and_takes_the_placement_for_which_there_is_room() {
             "(Simulated GPU, 7.00 GB of 8.00 GB free) with the whole model, 4 sequences at a time",
         ),
         ("b", 11e6, "with the whole model, 2 sequences at a time"),
-        ("c", 4.9e6, "with the whole model and recompute, 1 sequence at a time"),
+        ("c", 4.3e6, "with the whole model and recompute, 1 sequence at a time"),
         ("d", 3e6, "with the model streamed from main memory"),
     ] {
         leave_free(home, free);
