@@ -7,7 +7,7 @@
 //!
 //! Templates may come from untrusted authors. A template can read nothing but the conversation and the special tokens.
 //! Its steps are limited, and so are the sizes of most of its values (see `rewrite.rs`). Peers that join a run get
-//! tokens, so training never runs its template. Exports, kept models and `generate` do.
+//! tokens, so training never runs its template. Scores, exports, kept models and `generate` do.
 
 mod answers;
 mod applied;
@@ -36,7 +36,7 @@ use self::habits::Habits;
 pub use self::left_out::LeftOut;
 use self::marks::Marked;
 use crate::json::Json;
-use crate::message::{Conversation, is_answer, is_learned};
+use crate::message::{Conversation, in_parts, is_answer, is_learned};
 
 /// A piece of a conversation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -103,7 +103,9 @@ impl ChatTemplate {
     /// Writes messages as text. If `asks` is set, the template adds the words with which the next answer begins, such
     /// as `<|im_start|>assistant`.
     pub fn render(&self, messages: &[Value], asks: bool) -> Result<String, ChatError> {
-        self.usual.0.render(&as_json(messages), &[], asks).map_err(explain)
+        let ((engine, habits), mut messages) = (&self.usual, as_json(messages));
+        messages.iter_mut().filter(|_| habits.needs_parts).for_each(in_parts);
+        engine.render(&messages, &[], asks).map_err(explain)
     }
 
     /// Splits the text of a conversation into pieces: the text before an answer, the answer, and so on. Messages after
@@ -189,6 +191,23 @@ impl ChatTemplate {
         })
     }
 
+    /// Returns the words with which the template asks for an answer, in two parts: the header that stands before finished
+    /// answers too, and the rest, which may open or skip the thoughts.
+    pub fn request(&self) -> [&str; 2] {
+        let habits = &self.usual.1;
+        [&habits.header, &habits.request[habits.header.len()..]]
+    }
+
+    /// Returns the words between the header and an answer without thoughts, and the words behind every answer.
+    pub fn frame(&self) -> [&str; 2] {
+        [self.usual.1.lead.trim(), self.usual.1.ending.trim()]
+    }
+
+    /// Returns the words before and behind an answer's thoughts, if the template writes thoughts.
+    pub fn thoughts(&self) -> Option<&[String; 2]> {
+        self.usual.1.thoughts.as_ref()
+    }
+
     /// Returns the words before a question and before an answer. They may be empty.
     pub(crate) fn headers(&self) -> [&str; 2] {
         let habits = &self.usual.1;
@@ -242,6 +261,14 @@ mod tests {
         let template = ChatTemplate::new(template, Vec::new()).unwrap();
         let pieces = template.pieces(&talk()).unwrap();
         pieces.into_iter().map(|piece| (piece.is_answer, piece.text)).collect()
+    }
+
+    #[test]
+    fn a_template_that_needs_parts_gets_them_when_it_asks() {
+        let template =
+            "{% for m in messages %}[{{ m.role }}]{% for part in m.content %}{{ part.text }}{% endfor %}{% endfor %}";
+        let template = ChatTemplate::new(template, Vec::new()).unwrap();
+        assert_eq!(template.render(&talk()[..1], true).unwrap(), "[user]Hi");
     }
 
     #[test]

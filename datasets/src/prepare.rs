@@ -254,6 +254,7 @@ fn write_if_text(found: Found, dir: &Path, options: &PrepareOptions) -> Result<(
         reading: options.reading.clone(),
         held_out_permille: options.held_out_permille,
         files: entries,
+        system: read.system.noted(),
     };
     let text = (read.documents, read.text_bytes);
     let manifest = write_files(dir, options, (&provenance, Rules::CURRENT), text, parts)?;

@@ -19,6 +19,7 @@ use crate::manifest::{Part, token_bytes};
 use crate::provenance::SourceEntry;
 use crate::shuffle::{FileError, tokens_path};
 use crate::source::Tally;
+use crate::system::SharedSystem;
 use crate::warnings::Warnings;
 
 /// Tells which of the user's files are in the data set, and which were left out.
@@ -54,6 +55,7 @@ pub(crate) struct Progress {
     /// `None` before the first document.
     pub layout: Option<Layout>,
     pub warnings: Warnings,
+    pub system: SharedSystem,
 }
 
 impl Progress {

@@ -44,6 +44,9 @@ pub struct Provenance {
     pub reading: Reading,
     pub held_out_permille: u32,
     pub files: Vec<SourceEntry>,
+    /// The system message of all conversations, which is empty if they share none. Absent without conversations, if some have
+    /// tools or came written already, and in data sets of release 0.5.0 or earlier.
+    pub system: Option<String>,
 }
 
 /// A file from which a data set was made.
@@ -108,6 +111,8 @@ struct Stored<'a> {
     reading: Cow<'a, Reading>,
     held_out_permille: u32,
     files: Cow<'a, [SourceEntry]>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    system: Option<String>,
     /// The spans of a streamed data set, which `stream::Index` reads.
     #[serde(default, skip_serializing, rename = "stream")]
     _stream: IgnoredAny,
@@ -119,6 +124,7 @@ impl From<Stored<'_>> for Provenance {
             reading: stored.reading.into_owned(),
             held_out_permille: stored.held_out_permille,
             files: stored.files.into_owned(),
+            system: stored.system,
         }
     }
 }
@@ -130,6 +136,7 @@ impl Provenance {
             reading: Cow::Borrowed(&self.reading),
             held_out_permille: self.held_out_permille,
             files: Cow::Borrowed(&self.files),
+            system: self.system.clone(),
             _stream: IgnoredAny,
         }
     }
@@ -296,7 +303,12 @@ pub fn check(
     };
     let mut compare = |part: Part, tokens: &[u32]| parts[part as usize].push(tokens, read).map_err(explain);
     let preprocessor = Preprocessor::new(vocabulary, manifest.seq_len);
-    let items = source::items(vocabulary.rules(), Path::new(&entry.name), path, &list.reading);
+    let items = source::items(
+        vocabulary.rules(),
+        Path::new(&entry.name),
+        path,
+        &list.reading.as_stored(),
+    );
     let inputs = (0..).zip(Slices::new(items, vocabulary));
     let inputs = inputs.filter(|(number, _)| entry.copies.binary_search(number).is_err());
     // Documents that cannot be used are passed over, as in preparation.

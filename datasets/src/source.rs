@@ -52,7 +52,7 @@ pub use documents::{documents, read_records};
 pub(crate) use documents::{items, unused_fields};
 use file::MAX_DEPTH;
 pub use file::{
-    Document, Documents, EXTENSIONS, Found, MAX_DOCUMENT_BYTES, Place, Reading, SourceError, SourceFile, Tally,
+    Document, Documents, EXTENSIONS, Found, Label, MAX_DOCUMENT_BYTES, Place, Reading, SourceError, SourceFile, Tally,
 };
 pub(crate) use file::{kind, record};
 pub(crate) use item::{Item, Items};

@@ -336,7 +336,7 @@ impl Index {
         } else {
             Rules::CURRENT
         };
-        let items = self.stream.formats[file].items(rules, name, bytes, &self.reading);
+        let items = self.stream.formats[file].items(rules, name, bytes, &self.reading.as_stored());
         let mut inputs = Slices::new(items, vocabulary).fuse();
         let (preprocessor, mut text) = (Preprocessor::new(vocabulary, 1), SpanText::default());
         loop {

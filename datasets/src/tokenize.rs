@@ -20,6 +20,7 @@ use crate::manifest::NO_LOSS;
 use crate::message::{Conversation, is_answer, is_learned, is_void, texts};
 use crate::rules::Rules;
 use crate::source::{Document, Item};
+use crate::system::SharedSystem;
 use crate::vocabulary::{Vocabulary, VocabularyError};
 
 /// The result of preprocessing a document.
@@ -46,6 +47,7 @@ pub(crate) struct Preprocessed {
     pub unknown_roles: Vec<String>,
     /// The first name of a special token in its text, or in the texts of its messages.
     pub special_name: Option<String>,
+    pub system: SharedSystem,
 }
 
 enum Body {
@@ -147,6 +149,7 @@ impl<'a> Preprocessor<'a> {
                 "conversations with a message that has turns of the chat template in its text".into(),
             ));
         }
+        let came_written = applied.is_some();
         let written = match applied.map_or_else(|| template.write(conversation), Ok) {
             Ok(written) => written,
             Err(ChatError::LeftOut(reason)) => return Ok(Outcome::Skipped(reason.to_string().into())),
@@ -177,6 +180,10 @@ impl<'a> Preprocessor<'a> {
             missing: written.missing.into_iter().chain(unused).collect(),
             special_name,
             unknown_roles: written.unknown_roles,
+            system: match came_written {
+                true => SharedSystem::Unknown,
+                false => SharedSystem::of(conversation, &written.text),
+            },
             ..Preprocessed::new(Body::Chat { ids, is_packed: true }, &hash, written.text.len())
         }))
     }
@@ -235,6 +242,7 @@ impl Preprocessed {
             missing: Vec::new(),
             unknown_roles: Vec::new(),
             special_name: None,
+            system: SharedSystem::default(),
         }
     }
 

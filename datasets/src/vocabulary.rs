@@ -47,6 +47,31 @@ pub fn without_default_system(template: &str) -> &str {
     template.rsplit(END_OF_DEFAULT_SYSTEM).next().unwrap_or(template)
 }
 
+/// These stand before and behind a template that [`asking_with`] has changed.
+const ASKS: [&str; 2] = [
+    "{% set murmur_asks = add_generation_prompt %}{% set add_generation_prompt = false %}",
+    "{% if murmur_asks %}",
+];
+
+/// Returns a chat template that writes conversations alike, and asks for an answer with nothing but these words.
+pub fn asking_with(template: &str, words: &str) -> String {
+    let system = &template[..template.len() - without_default_system(template).len()];
+    let ([before, behind], words) = (ASKS, Value::from(words));
+    format!(
+        "{system}{before}{}{behind}{{{{ {words} }}}}{{% endif %}}",
+        original(template)
+    )
+}
+
+/// Returns a chat template without what a run has added, and without a last line break, which Jinja drops.
+fn original(template: &str) -> &str {
+    let template = without_default_system(template);
+    let wrapped = template
+        .strip_prefix(ASKS[0])
+        .and_then(|rest| rest.rsplit_once(ASKS[1]));
+    wrapped.map_or(template.strip_suffix('\n').unwrap_or(template), |(inner, _)| inner)
+}
+
 /// A vocabulary that is ready for use. Cloning is cheap, because clones share their data.
 #[derive(Clone)]
 pub struct Vocabulary(Arc<Inner>);
@@ -311,12 +336,12 @@ impl Vocabulary {
     }
 
     /// Returns whether both vocabularies prepare every text and conversation alike, however their files are written.
-    /// A default system message does not count, so a run's model still fits the data on which it was trained.
+    /// What a run adds to a template does not count, so a run's model still fits the data on which it was trained.
     pub fn encodes_like(&self, other: &Self) -> bool {
         let essence = |one: &Self| {
             let (tokenizer, beside) = (one.0.encoder.settings()?, beside(one.files()).ok()?);
             let templates = ["default", "tool_use"]
-                .map(|name| Some(without_default_system(one.template_named(&beside.config, name)?).to_owned()));
+                .map(|name| Some(original(one.template_named(&beside.config, name)?).to_owned()));
             let is_used = |name: &String| templates.iter().flatten().any(|template| template.contains(name));
             let mut tokens = beside.named_tokens();
             tokens.retain(|name, _| is_used(name));

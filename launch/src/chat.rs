@@ -3,18 +3,19 @@
 use anyhow::Result;
 use clap::Args;
 use datasets::chat::ChatTemplate;
-use datasets::vocabulary::{END_OF_DEFAULT_SYSTEM, without_default_system};
+use datasets::vocabulary::{END_OF_DEFAULT_SYSTEM, asking_with, without_default_system};
 use datasets::{NO_LOSS, conversations, token_id};
 use observer::output::usage;
 use serde_json::{Value, json};
 
-use crate::model::vocabulary::{GENERATION, Vocabulary, generation};
+use crate::model::vocabulary::{CHAT_KEY, GENERATION, Vocabulary, generation};
+use crate::scoring::Turn;
 
-/// The key of `generation_config.json` that is true if a run has trained the model on conversations.
-pub const CHAT_KEY: &str = "murmur_chat";
 /// The key with the system message that the chat template adds to a conversation without one.
 const SYSTEM_KEY: &str = "murmur_system";
 pub const TEMPLATE: &str = "chat_template.jinja";
+const NO_SYSTEM: &str =
+    "this model's chat template has no place for a system message; put that text into the questions";
 /// Stand for two messages, so that the text which a template writes around them can be found.
 const MARKS: [&str; 2] = ["SYSTEMMARK", "QUESTIONMARK"];
 
@@ -99,6 +100,18 @@ impl Chat {
         self.encode(&text.map_err(usage)?)
     }
 
+    /// Does the same as [`Self::question`] for a question with a system message of its own.
+    pub fn question_after(&self, system: &str, question: &str) -> Result<Vec<u32>> {
+        let render = |system| {
+            let messages = [message("system", system), message("user", question)];
+            self.template.render(&messages, true).map_err(usage)
+        };
+        match render(MARKS[0])?.contains(MARKS[0]) {
+            true => self.encode(&render(system)?),
+            false => Err(usage(NO_SYSTEM)),
+        }
+    }
+
     /// Returns the tokens of a question and its answer, as training writes them, and the tokens before that answer.
     pub fn answered(&self, question: &str, answer: &str) -> Result<(Vec<u32>, Vec<u32>)> {
         let messages = [message("user", question), message("assistant", answer)];
@@ -148,9 +161,7 @@ pub fn with_system(vocabulary: &datasets::Vocabulary, system: &str) -> Result<da
     let found = template_of(&changed)?.render(&messages[1..], true);
     match found.is_ok_and(|found| found == expected && found.contains(system.trim())) {
         true => Ok(changed),
-        false => Err(usage(
-            "this model's chat template has no place for a system message; put that text into the questions",
-        )),
+        false => Err(usage(NO_SYSTEM)),
     }
 }
 
@@ -170,6 +181,72 @@ fn with_template(
     keys[SYSTEM_KEY] = json!(system);
     files.insert(GENERATION.to_owned(), format!("{keys:#}\n"));
     Ok(datasets::Vocabulary::from_files(files)?.by_rules(vocabulary.rules())?)
+}
+
+/// Returns the token that the chat template puts after an answer, unless that is ordinary text.
+pub fn end_of_answer(vocabulary: &datasets::Vocabulary) -> Option<u32> {
+    let talk =
+        [("user", "Which?"), ("assistant", "This one")].map(|(role, text)| json!({"role": role, "content": text}));
+    let text = vocabulary.chat_template().ok()??.render(&talk, false).ok()?;
+    let ids = vocabulary
+        .encode_rendered(&[text.rsplit_once("This one")?.1])
+        .ok()?
+        .concat();
+    let is_mark = |text: String| text.len() > 3 && text.starts_with('<') && text.ends_with('>');
+    ids.into_iter()
+        .find(|id| vocabulary.text_len([*id]) == 0 || is_mark(vocabulary.decode(&[*id])))
+}
+
+/// Returns the vocabulary in which the end of a turn also ends a generated text, unless it does so already.
+pub fn ending_turns(vocabulary: &datasets::Vocabulary) -> Result<Option<datasets::Vocabulary>> {
+    let Some(end) = end_of_answer(vocabulary).filter(|end| !vocabulary.ends().contains(end)) else {
+        return Ok(None);
+    };
+    let mut files = vocabulary.files().clone();
+    let keys = generation(vocabulary, &[vocabulary.ends(), &[end]].concat());
+    files.insert(GENERATION.to_owned(), format!("{keys:#}\n"));
+    Ok(Some(
+        datasets::Vocabulary::from_files(files)?.by_rules(vocabulary.rules())?,
+    ))
+}
+
+/// Some templates add words when they ask that they leave out of a written conversation, such as an empty block of thoughts.
+/// If no answer in `sequences` follows these words, returns the vocabulary with a template that asks without them.
+///
+/// # Errors
+/// The changed template does not ask as the conversations are written (exit code 2).
+pub fn asking_as_written(
+    vocabulary: &datasets::Vocabulary,
+    sequences: &[Vec<u32>],
+) -> Result<Option<datasets::Vocabulary>> {
+    let (turn, all) = (
+        Turn::of(vocabulary),
+        sequences.iter().flat_map(|sequence| conversations(sequence)),
+    );
+    let mut prompts = all
+        .filter_map(|one| Some(turn.last_answer(vocabulary, one)?.0))
+        .peekable();
+    if prompts.peek().is_none() || !prompts.all(|prompt| turn.lacks_opening(vocabulary, &prompt)) {
+        return Ok(None);
+    }
+    let (template, question) = (template_of(vocabulary)?, [message("user", MARKS[1])]);
+    let ([header, opening], asked) = (template.request(), template.render(&question, true).map_err(usage)?);
+    let source = asking_with(&vocabulary.description()?.template.unwrap_or_default(), header);
+    let changed = with_template(vocabulary, source, learned_system(vocabulary).as_deref())?;
+    match template_of(&changed)?
+        .render(&question, true)
+        .is_ok_and(|found| found + opening == asked)
+    {
+        true => Ok(Some(changed)),
+        false => Err(usage(format!("it adds {opening:?} to each question"))),
+    }
+}
+
+/// Returns whether the template writes this system message for a conversation without one.
+pub fn adds_by_itself(vocabulary: &datasets::Vocabulary, system: &str) -> bool {
+    let messages = [message("system", system), message("user", MARKS[1])];
+    template_of(vocabulary)
+        .is_ok_and(|template| template.render(&messages, true).ok() == template.render(&messages[1..], true).ok())
 }
 
 /// Returns the system message of all conversations in `sequences`, unless the template writes that message by itself.
@@ -197,7 +274,7 @@ pub fn shared_system(vocabulary: &datasets::Vocabulary, sequences: &[Vec<u32>], 
     let (system, _) = texts.first()?.strip_prefix(before)?.split_once(after)?;
     let shared = opening_with(system)?;
     let is_shared = texts.len() >= fewest && texts.iter().all(|text| text.starts_with(&shared));
-    (is_shared && opening(std::slice::from_ref(&question)) != Some(shared)).then(|| system.to_owned())
+    (is_shared && !adds_by_itself(vocabulary, system)).then(|| system.to_owned())
 }
 
 #[cfg(test)]

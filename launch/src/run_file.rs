@@ -36,6 +36,7 @@ mod variants;
 mod words;
 mod written;
 
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -121,6 +122,8 @@ pub struct RunPlan {
     pub held_out_permille: u32,
     /// How documents are taken from the files.
     pub reading: Reading,
+    /// Whether adapters may be trained although they cannot teach the model to stop.
+    pub(crate) accepts_untrained_end: bool,
     pub model: Architecture,
     graph: Option<Arc<Graph>>,
     /// Model to start from; without one, the first parameters are random.
@@ -171,13 +174,25 @@ pub const DEMO_RUN: &str = include_str!("../runs/demo.toml");
 /// The run files that `murmur` contains, by their names.
 const EXAMPLES: [(&str, &str); 2] = [("small", include_str!("../runs/small.toml")), ("demo", DEMO_RUN)];
 
+/// The most bytes of a run file.
+const MAX_RUN_FILE: u64 = 4 << 20;
+
 /// Returns the text of the run file at the path `run`, or of the built-in example with this name.
 ///
 /// # Errors
 /// There is no such file or example (exit code 2).
 pub fn run_text(run: &Path) -> Result<String> {
     let example = EXAMPLES.iter().find(|(name, _)| run == Path::new(name));
-    match (std::fs::read(run), example) {
+    let read = std::fs::File::open(run).and_then(|file| {
+        let mut bytes = Vec::new();
+        file.take(MAX_RUN_FILE + 1).read_to_end(&mut bytes).map(|_| bytes)
+    });
+    match (read, example) {
+        (Ok(bytes), _) if bytes.len() as u64 > MAX_RUN_FILE => Err(usage(format!(
+            "{} has more than {} MiB, so it is no run file. If it is your text, `murmur init --text FILE` writes a run file for it",
+            run.display(),
+            MAX_RUN_FILE >> 20
+        ))),
         (Ok(bytes), _) => {
             written::decoded(&bytes).map_err(|why| usage(format!("the run file {}: {why}", run.display())))
         }
@@ -286,8 +301,10 @@ impl RunPlan {
             stream_first_bytes: settings.stream_first_bytes.0,
             stream_block_bytes: settings.stream_block_bytes,
             held_out_permille: settings.held_out_permille,
+            accepts_untrained_end: settings.accept_untrained_end,
             reading: Reading {
                 column: settings.column,
+                label: settings.label,
                 separator: settings.separator.map_or(Reading::default().separator, Into::into),
             },
             model: model.shape,

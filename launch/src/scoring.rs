@@ -3,25 +3,31 @@
 //! The questions are conversations as training reads them. All tokens before the last learned answer are the prompt, and that
 //! answer is the expected one. The model always takes its most likely token.
 
+mod first;
+mod json;
+mod latex;
+mod number;
+mod patterns;
 mod scorer;
+mod turn;
 
 use std::collections::BTreeSet;
 
 use anyhow::Result;
-use datasets::{NO_LOSS, Vocabulary, conversations, token_id};
+use datasets::source::Tally;
+use datasets::{Vocabulary, conversations};
 use trainer::generate::{GenerateOptions, Prompt, generate_all};
 use trainer::model::Model;
 
 pub use self::scorer::Scorer;
+pub use self::turn::Turn;
 
 /// The most held-out sequences of a run that give questions.
 pub const HELD_OUT_SEQUENCES: u64 = 200;
+/// The reason for which the questions after the wanted number are left out.
+pub const BEYOND_LIMIT: &str = "beyond --limit";
 /// An answer may have twice the tokens of the longest expected one, and so many more.
 const SPARE_TOKENS: usize = 8;
-/// A model's thoughts stand between these tags, and only the text after them is its answer.
-const THOUGHTS: [&str; 2] = ["<think>", "</think>"];
-/// A template may open the thoughts within so many tokens before an answer.
-const OPENING_TOKENS: usize = 10;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Question {
@@ -36,13 +42,16 @@ pub struct Questions {
     pub ends: Vec<u32>,
     /// The tokens of each expected answer, with its thoughts and its end.
     pub lengths: Vec<usize>,
+    /// The conversations that give no question, by reason.
+    pub left_out: Tally,
+    turn: Turn,
 }
 
 impl Questions {
-    /// Finds the questions in sequences of training. Leaves out plain text, empty answers, and prompts beyond the `context`.
-    pub fn of(sequences: &[Vec<u32>], vocabulary: &Vocabulary, context: usize) -> Self {
+    /// Finds the questions in sequences of training. Passes over plain text, and counts the other conversations that give none.
+    pub fn of(sequences: &[Vec<u32>], vocabulary: &Vocabulary, turn: Turn, context: usize) -> Self {
         let each = sequences.iter().flat_map(|sequence| conversations(sequence));
-        let pairs = Vec::from_iter(each.filter_map(last_answer));
+        let pairs = Vec::from_iter(each.filter_map(|conversation| turn.last_answer(vocabulary, conversation)));
         // A base model's vocabulary may not name the token with which the chat template ends an answer.
         let closing = pairs.iter().filter_map(|(_, answer)| {
             let last = answer
@@ -51,20 +60,30 @@ impl Questions {
             last.filter(|token| vocabulary.text_len([**token]) == 0)
         });
         let ends = BTreeSet::from_iter(closing.chain(vocabulary.ends()).copied());
-        let (mut all, mut lengths) = (Vec::new(), Vec::new());
-        for (prompt, answer) in pairs.into_iter().filter(|(prompt, _)| prompt.len() <= context) {
+        let (mut all, mut lengths, mut left_out) = (Vec::new(), Vec::new(), Tally::default());
+        for (prompt, answer) in pairs {
             let Some(end) = answer.iter().position(|token| ends.contains(token)) else {
+                left_out.add("conversations whose last answer has no end token");
                 continue;
             };
-            let prompt = Vec::from_iter(prompt.iter().copied().map(token_id));
-            let expected = without_thoughts(vocabulary, &prompt, &vocabulary.decode(&answer[..end]));
-            if !expected.is_empty() {
+            let expected = turn.without_thoughts(vocabulary, &prompt, &vocabulary.decode(&answer[..end]));
+            let prompt = turn.asking(vocabulary, prompt);
+            if expected.is_empty() {
+                left_out.add("conversations with an empty answer");
+            } else if prompt.len() > context {
+                left_out.add("conversations longer than the model's context");
+            } else {
                 all.push(Question { prompt, expected });
                 lengths.push(end + 1);
             }
         }
-        let ends = Vec::from_iter(ends);
-        Self { all, ends, lengths }
+        Self {
+            all,
+            ends: Vec::from_iter(ends),
+            lengths,
+            left_out,
+            turn,
+        }
     }
 
     /// Returns the scorer that fits the expected answers.
@@ -74,33 +93,20 @@ impl Questions {
 
     /// Returns the task of the questions whose expected answers the scorer can read.
     pub fn into_task(mut self, scorer: Scorer, context: usize) -> GenerationTask {
-        self.all.retain(|question| scorer.fits(&question.expected));
+        for _ in self.all.extract_if(.., |question| !scorer.fits(&question.expected)) {
+            self.left_out
+                .add("conversations whose expected answer the scorer cannot read");
+        }
         GenerationTask {
-            left_out: self.lengths.len() - self.all.len(),
+            left_out: self.left_out,
+            shortened: 0,
+            turn: self.turn,
             questions: self.all,
             ends: self.ends,
             max_tokens: 2 * self.lengths.into_iter().max().unwrap_or(0) + SPARE_TOKENS,
             scorer,
             context,
         }
-    }
-}
-
-/// Splits a conversation into the tokens before its last learned answer, and that answer.
-fn last_answer(conversation: &[u32]) -> Option<(&[u32], &[u32])> {
-    let end = conversation.iter().rposition(|token| token & NO_LOSS == 0)? + 1;
-    let start = conversation[..end].iter().rposition(|token| token & NO_LOSS != 0)? + 1;
-    // Of plain text, only the first token is not learned.
-    (start > 1).then(|| conversation[..end].split_at(start))
-}
-
-/// Returns the text after the model's thoughts, which is empty while they go on.
-fn without_thoughts(vocabulary: &Vocabulary, prompt: &[u32], text: &str) -> String {
-    let opening = vocabulary.decode(&prompt[prompt.len().saturating_sub(OPENING_TOKENS)..]);
-    match text.rsplit_once(THOUGHTS[1]) {
-        Some((_, answer)) => answer.trim().to_owned(),
-        None if text.contains(THOUGHTS[0]) || opening.trim_end().ends_with(THOUGHTS[0]) => String::new(),
-        None => text.trim().to_owned(),
     }
 }
 
@@ -113,8 +119,11 @@ pub struct GenerationTask {
     pub max_tokens: usize,
     /// The most tokens that the model reads at once. No prompt is longer.
     pub context: usize,
-    /// The number of further questions, whose expected answers the scorer cannot read.
-    pub left_out: usize,
+    pub turn: Turn,
+    /// The further rows of the source, by the reason for which they are not asked.
+    pub left_out: Tally,
+    /// The number of prompts that have lost their start, because they are longer than the context.
+    pub shortened: usize,
 }
 
 /// An answer that a model has written.
@@ -176,7 +185,7 @@ impl GenerationTask {
         let end = tokens.iter().position(|token| self.ends.contains(token));
         let mut text = vocabulary.decode(&tokens[..end.unwrap_or(tokens.len())]);
         text.truncate(first_stop(&text, self.scorer.stops()).unwrap_or(text.len()));
-        let text = without_thoughts(vocabulary, &question.prompt, &text);
+        let text = self.turn.without_thoughts(vocabulary, &question.prompt, &text);
         Answer {
             is_cut: !self.has_ended(vocabulary, &tokens),
             is_right: self.scorer.is_right(&text, &question.expected),
@@ -192,7 +201,7 @@ fn first_stop(text: &str, stops: &[&str]) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
-    use datasets::STARTS;
+    use datasets::{NO_LOSS, STARTS, token_id};
 
     use super::*;
 
@@ -214,16 +223,21 @@ mod tests {
         assert_eq!(token_id(packed[29]), u32::from(b'Q'));
         let others = ["|plain text$", "p|lain text$", "Q4| $", "Q5|no end"].map(tokens);
         let sequences = [&[packed][..], &others].concat();
-        let questions = Questions::of(&sequences, &vocabulary(), 100);
+        let questions = Questions::of(&sequences, &vocabulary(), Turn::default(), 100);
         let found = Vec::from_iter(questions.all.iter().map(|one| (one.prompt.len(), &*one.expected)));
         assert_eq!(found, [(7, "b"), (2, "c")]);
-        assert_eq!(Questions::of(&sequences, &vocabulary(), 6).all.len(), 1);
+        let within = Questions::of(&sequences, &vocabulary(), Turn::default(), 6);
+        assert_eq!(
+            (within.all.len(), within.left_out.0.len(), within.left_out.total()),
+            (1, 3, 3)
+        );
     }
 
     #[test]
     fn an_answer_ends_at_an_end_token_a_stop_or_the_context() {
         let vocabulary = vocabulary();
-        let task = Questions::of(&[tokens("Q1|#### 12$")], &vocabulary, 30).into_task(Scorer::Gsm8k, 20);
+        let task =
+            Questions::of(&[tokens("Q1|#### 12$")], &vocabulary, Turn::default(), 30).into_task(Scorer::Gsm8k, 20);
         let question = &task.questions[0];
         for (text, is_over, is_cut, is_right) in [
             ("|#### 12", false, true, true),

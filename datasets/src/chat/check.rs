@@ -22,7 +22,8 @@ pub(super) fn check(marked: &Marked, arrived: &[bool], text: &str, learned: &[Ra
         let index = learned.partition_point(|place| place.end <= mark.byte());
         let is_inside = learned.get(index).is_some_and(|place| place.contains(&mark.byte()));
         if !part.text.is_empty() && is_inside != is_said(part) {
-            return Err(LeftOut::Borders);
+            let is_result = part.kind == Kind::Given && is_learned(&marked.messages[part.message]);
+            return Err(if is_result { LeftOut::Results } else { LeftOut::Borders });
         }
         if !part.text.is_empty() && is_inside {
             places[part.message].get_or_insert(index..index).end = index + 1;

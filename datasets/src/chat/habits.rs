@@ -13,6 +13,7 @@ const ANSWER: &str = "907182";
 const NEXT_QUESTION: &str = "907183";
 const CALL: &str = "907184";
 const RESULT: &str = "907185";
+const THOUGHT: &str = "907186";
 /// The two forms of the arguments of a call.
 const AS_OBJECT: &str = "{}";
 const AS_TEXT: &str = r#""{}""#;
@@ -35,6 +36,8 @@ pub(super) struct Habits {
     pub request: String,
     /// The beginning of the request that stands before finished answers too. The rest may open the thoughts.
     pub header: String,
+    /// The words between the header and a last answer without thoughts.
+    pub lead: String,
     /// Whether every conversation ends with the request.
     pub always_asks: bool,
     /// The words that follow every answer.
@@ -43,6 +46,8 @@ pub(super) struct Habits {
     pub trailer: String,
     /// The marker that ends an answer only if more messages follow.
     pub inner_ending: String,
+    /// The words before and behind the thoughts of an answer, if the template writes a field with thoughts.
+    pub thoughts: Option<[String; 2]>,
 }
 
 impl Habits {
@@ -72,12 +77,14 @@ impl Habits {
             probe.contents_of_calls(AS_TEXT)
         };
         let with_text = probe.call(Some(Json::Text(ANSWER.to_owned())), arguments);
+        let turns = probe.turns();
         Self {
+            thoughts: probe.thoughts(&turns.header, arguments),
             needs_parts: probe.needs_parts,
             needs_json_text: !takes_objects && !contents_of_calls.is_empty(),
             contents_of_calls,
             text_follows_results: after(&with_text, RESULT).contains(ANSWER),
-            ..probe.turns()
+            ..turns
         }
     }
 
@@ -142,7 +149,9 @@ impl Probe<'_> {
             follows(rest, request).max(follows(rest.trim_start(), request))
         };
         let header = &request[..shared(leads[0]).min(shared(leads[1]))];
+        let lead = leads[0].split_once(header).filter(|_| !header.trim().is_empty());
         Habits {
+            lead: lead.map_or("", |(_, lead)| lead).to_owned(),
             question_header: inner[ending.len() + inner_ending.len()..].to_owned(),
             question_ending: question_ending.to_owned(),
             request: request.to_owned(),
@@ -153,6 +162,28 @@ impl Probe<'_> {
             inner_ending: inner_ending.to_owned(),
             ..Habits::default()
         }
+    }
+
+    /// Returns the words around thoughts. Some templates write thoughts only beside a call.
+    fn thoughts(&self, header: &str, arguments: &str) -> Option<[String; 2]> {
+        let around = |mut answer: Json| {
+            for field in ["reasoning_content", "reasoning", "thinking"] {
+                answer.put(field, Json::Text(THOUGHT.to_owned()));
+            }
+            let text = self.render(&[says("user", QUESTION), answer], false);
+            let (lead, rest) = after(&text, QUESTION).split_once(THOUGHT)?;
+            let opening = match lead.split_once(header).filter(|_| !header.is_empty()) {
+                Some((_, opening)) => opening,
+                None => &lead[lead.rfind(['<', '['])?..],
+            };
+            let closing = match rest.contains(CALL) {
+                true => marker_at(rest),
+                false => before(rest, ANSWER),
+            };
+            let words = [opening, closing].map(|words| words.trim().to_owned());
+            words.iter().all(|words| !words.is_empty()).then_some(words)
+        };
+        around(says("assistant", ANSWER)).or_else(|| around(calling(Some(Json::Text(String::new())), arguments)))
     }
 
     /// Some templates fail on null or spell it as `None`, and others write calls only beside null.
@@ -167,18 +198,24 @@ impl Probe<'_> {
 
     /// Writes a question, a call with this content, and its result.
     fn call(&self, content: Option<Json>, arguments: &str) -> String {
-        let function = format!(r#"{{"name": "{CALL}", "arguments": {arguments}}}"#);
-        let calls = format!(r#"[{{"id": "call12345", "type": "function", "function": {function}}}]"#);
-        let mut call = message("assistant", Json::Null);
-        if let Some(content) = content {
-            call.put("content", content);
-        }
-        call.put("tool_calls", Json::parse(calls.as_bytes()).unwrap_or_default());
+        let call = calling(content, arguments);
         let mut result = says("tool", RESULT);
         result.put("name", Json::Text("tool".to_owned()));
         result.put("tool_call_id", Json::Text("call12345".to_owned()));
         self.render(&[says("user", QUESTION), call, result], false)
     }
+}
+
+/// Returns an answer with this content and a call.
+fn calling(content: Option<Json>, arguments: &str) -> Json {
+    let function = format!(r#"{{"name": "{CALL}", "arguments": {arguments}}}"#);
+    let calls = format!(r#"[{{"id": "call12345", "type": "function", "function": {function}}}]"#);
+    let mut call = message("assistant", Json::Null);
+    if let Some(content) = content {
+        call.put("content", content);
+    }
+    call.put("tool_calls", Json::parse(calls.as_bytes()).unwrap_or_default());
+    call
 }
 
 fn says(role: &str, text: &str) -> Json {

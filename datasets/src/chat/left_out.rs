@@ -9,4 +9,6 @@ pub enum LeftOut {
     Answers,
     #[error("conversations whose answers cannot be told from the rest of the chat template's text")]
     Borders,
+    #[error("conversations with tool_responses within an answer, which need messages of the role tool instead")]
+    Results,
 }

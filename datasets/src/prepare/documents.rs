@@ -63,7 +63,7 @@ pub(crate) fn read_documents(
             });
             let document = match ready {
                 Ok(ready) => ready,
-                Err(error) if options.skips_bad => {
+                Err(error) if options.skips_bad && !error.needs_choice() => {
                     read.report.skipped.add("unusable");
                     if read.report.refused.len() < SHOWN {
                         read.report.refused.push(error.to_string());
@@ -134,6 +134,7 @@ fn admit(outcome: Outcome, number: u64, entry: &mut SourceEntry, read: &mut Prog
             read.documents += u64::from(document.ends_document());
             entry.documents += u64::from(document.ends_document());
             read.text_bytes += document.bytes as u64;
+            read.system.add(&document.system);
             return Some(document);
         }
         Outcome::Ready(copy) => {

@@ -274,7 +274,7 @@ impl Streaming<'_> {
 
     /// Reports the first of `count` faults of the text if the options leave such text out, and returns it otherwise.
     fn pass_over(&self, report: &mut Report, fault: SourceError, count: u64) -> Result<(), SourceError> {
-        if !self.options.skips_bad || matches!(fault, SourceError::Io { .. }) {
+        if !self.options.skips_bad || fault.needs_choice() || matches!(fault, SourceError::Io { .. }) {
             return Err(fault);
         }
         *report.skipped.0.entry(DAMAGED.to_owned()).or_default() += count;

@@ -61,6 +61,7 @@ impl FromTokens {
         let provenance = Provenance {
             reading: self.options.reading.clone(),
             held_out_permille: self.options.held_out_permille,
+            system: None,
             files: vec![SourceEntry {
                 name,
                 bytes: text_bytes,

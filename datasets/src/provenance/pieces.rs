@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{PIECES, Provenance, ProvenanceError, Stored, provenance_path, read_checked};
 use crate::manifest::{Manifest, Part};
 use crate::rules::Rules;
+use crate::system::SharedSystem;
 
 /// A piece of a data set. [`check`](super::check) takes it as a data set, whose sequences [`Pieces::place`] finds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,6 +76,15 @@ impl Pieces {
 
     pub fn all(&self) -> &[Piece] {
         &self.0
+    }
+
+    /// Returns [`Provenance::system`] for the whole data set.
+    pub fn system(&self) -> Option<String> {
+        let mut shared = SharedSystem::default();
+        for piece in self.0.iter().filter(|piece| piece.manifest.masked) {
+            shared.add(&SharedSystem::Known(piece.list.system.clone()?));
+        }
+        shared.noted()
     }
 
     /// Returns the number that a sequence of piece number `piece` has in the whole data set. It grows with `sequence`.

@@ -162,6 +162,12 @@ fn paired(record: &Json, unused: &mut Vec<&'static str>) -> Option<Result<Vec<Js
 
 /// Returns the conversation in a record whose question and answer are in the fields that the user named.
 pub(super) fn of_pair(record: &Json, question: &str, answer: &str) -> Result<Conversation, String> {
+    let has = |word| [question, answer].iter().any(|name| name.to_lowercase().contains(word));
+    if has("chosen") && has("rejected") {
+        return Err(format!(
+            "{question:?} and {answer:?} are two answers, and Murmur has no preference tuning. To learn the better ones, name only their column, or the column of the questions before it"
+        ));
+    }
     Ok(complete(record, exchange(record, question, answer)?, Vec::new()))
 }
 

@@ -6,7 +6,9 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::file::{Document, Documents, MAX_DOCUMENT_BYTES, Reader, Reading, SourceError, extension, kind, too_large};
+use super::file::{
+    Document, Documents, Label, MAX_DOCUMENT_BYTES, Reader, Reading, SourceError, extension, kind, too_large,
+};
 use super::item::{Item, Items};
 use super::row::{Pick, Rows, in_header};
 use super::{
@@ -100,7 +102,7 @@ pub(crate) fn unused_fields(name: &Path, path: &Path, how: &Reading) -> Vec<Stri
     let pick = |names: &[&str]| Ok(Vec::from_iter(0..names.len()));
     let rows = has_records.then(|| all_rows(name, path, &pick, |_| Ok(())).ok());
     let first = rows.flatten().into_iter().flatten().take(100).flatten();
-    records::unused(first.map(|row| row.value), how.column.as_deref())
+    records::unused(first.map(|row| row.value), how.column.as_deref(), how.label)
 }
 
 pub(super) fn failed(error: SourceError) -> Items {
@@ -112,10 +114,10 @@ fn skipped(reason: String) -> Items {
 }
 
 pub(super) fn of_rows(name: &Path, rows: Rows, how: &Reading) -> Items {
-    let (name, column) = (name.to_owned(), how.column.clone());
+    let (name, column, label) = (name.to_owned(), how.column.clone(), how.label);
     Box::new(rows.map(move |row| {
         let row = row?;
-        records::item(row.value, column.as_deref()).map_err(|fault| row.at.error(&name, fault))
+        records::item(row.value, column.as_deref(), label).map_err(|fault| row.at.error(&name, fault))
     }))
 }
 
@@ -207,7 +209,7 @@ fn is_json(name: &Path, start: &[u8], how: &Reading) -> bool {
         (Some(Ok(_)), Some(Ok(second))) => matches!(second.value, Json::Object(_) | Json::List(_)),
         (Some(Ok(first)), second) => {
             let is_last = second.is_none() || (is_cut && rows.nth(1).is_none());
-            is_last && records::item(first.value, how.column.as_deref()).is_ok()
+            is_last && records::item(first.value, how.column.as_deref(), Some(Label::Class)).is_ok()
         }
         _ => is_cut && serde_json::from_slice::<Json>(start).is_err_and(|error| error.is_eof()),
     }

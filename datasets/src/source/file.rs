@@ -76,6 +76,45 @@ pub struct Reading {
     pub column: Option<String>,
     /// The text between two documents of one file. If it is empty, each text file is one document.
     pub separator: Cow<'static, str>,
+    /// The meaning of a conversation's field `label`. Without one, a number or a word such as `bad` there is refused.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub label: Option<Label>,
+}
+
+/// What the field `label` beside a conversation means.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Label {
+    /// It names a class, and every row counts.
+    Class,
+    /// It judges the answer, and rows with 0 or `bad` are left out.
+    Verdict,
+}
+
+/// The fault of a record whose `label` could have either meaning.
+pub(super) const UNCERTAIN_LABEL: &str = "\"label\" may name a class or judge the answer. Add --label class to use every row, or --label verdict to leave out the rows with 0 or \"bad\". In a run file, write label = \"class\" or \"verdict\"";
+
+impl std::str::FromStr for Label {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text {
+            "class" => Ok(Self::Class),
+            "verdict" => Ok(Self::Verdict),
+            _ => Err("expected class or verdict"),
+        }
+    }
+}
+
+impl Reading {
+    /// Returns the way in which the files of a stored data set give its tokens. Release 0.5.0 took every label for a verdict.
+    #[must_use]
+    pub fn as_stored(&self) -> Self {
+        Self {
+            label: self.label.or(Some(Label::Verdict)),
+            ..self.clone()
+        }
+    }
 }
 
 impl Default for Reading {
@@ -83,6 +122,7 @@ impl Default for Reading {
         Self {
             column: None,
             separator: Cow::Borrowed("<|endoftext|>"),
+            label: None,
         }
     }
 }
@@ -128,6 +168,11 @@ pub enum SourceError {
 }
 
 impl SourceError {
+    /// Returns whether the record is sound, and the user must say what it means. No option skips such a record.
+    pub(crate) fn needs_choice(&self) -> bool {
+        matches!(self, Self::Record { fault, .. } if fault == UNCERTAIN_LABEL)
+    }
+
     pub(crate) fn io(path: &Path, source: io::Error) -> Self {
         Self::Io {
             path: path.to_owned(),
@@ -157,6 +202,10 @@ impl Tally {
 
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    pub fn total(&self) -> u64 {
+        self.0.values().sum()
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::mem;
 
 use super::conversation::{self, loss};
-use super::file::Document;
+use super::file::{Document, Label};
 use super::item::Item;
 use crate::json::Json;
 
@@ -68,10 +68,10 @@ fn pair<'a>(names: &[&str], column: Option<&'a str>) -> Option<(&'a str, &'a str
 }
 
 /// Returns the fields that have values in some of these records, but change none of their documents.
-pub(super) fn unused(records: impl Iterator<Item = Json>, column: Option<&str>) -> Vec<String> {
+pub(super) fn unused(records: impl Iterator<Item = Json>, column: Option<&str>, label: Option<Label>) -> Vec<String> {
     let mut is_used: BTreeMap<String, bool> = BTreeMap::new();
     for record in records {
-        let (Json::Object(fields), Ok(whole)) = (&record, item(record.clone(), column)) else {
+        let (Json::Object(fields), Ok(whole)) = (&record, item(record.clone(), column, label)) else {
             continue;
         };
         for (name, value) in fields.iter().take(2 * SHOWN).filter(|(_, value)| !is_blank(value)) {
@@ -79,7 +79,7 @@ pub(super) fn unused(records: impl Iterator<Item = Json>, column: Option<&str>) 
             without.take(name);
             let is_mark = loss::read(name, value, loss::Level::Record).is_ok_and(|mark| mark.is_some());
             let is_obeyed = is_mark && matches!(whole, Item::Conversation(_));
-            let has_effect = is_obeyed || item(without, column).ok().as_ref() != Some(&whole);
+            let has_effect = is_obeyed || item(without, column, label).ok().as_ref() != Some(&whole);
             *is_used.entry(listed(&[name])).or_default() |= has_effect;
         }
     }
@@ -125,12 +125,12 @@ pub(super) fn listed(names: &[&str]) -> String {
 }
 
 /// Returns the document in a record. It may be empty.
-pub(super) fn item(mut record: Json, column: Option<&str>) -> Result<Item, String> {
-    let item = document(&mut record, column)?;
+pub(super) fn item(mut record: Json, column: Option<&str>, label: Option<Label>) -> Result<Item, String> {
+    let item = document(&mut record, column, label)?;
     if !matches!(item, Item::Conversation(_)) {
         return Ok(item);
     }
-    Ok(match loss::of_record(&record, column)? {
+    Ok(match loss::of_record(&record, column, label)? {
         Some(mark) if !mark.learns => {
             Item::Skipped(format!("conversations that {:?} marks as not to be learned", mark.name))
         }
@@ -139,7 +139,7 @@ pub(super) fn item(mut record: Json, column: Option<&str>) -> Result<Item, Strin
 }
 
 /// Returns the document in a record, whatever the record's marks say. It may take the text out of the record.
-fn document(record: &mut Json, column: Option<&str>) -> Result<Item, String> {
+fn document(record: &mut Json, column: Option<&str>, label: Option<Label>) -> Result<Item, String> {
     let fields = match record {
         Json::Text(own) => return Ok(text(mem::take(own))),
         Json::Object(fields) => fields,
@@ -173,7 +173,7 @@ fn document(record: &mut Json, column: Option<&str>) -> Result<Item, String> {
     if let Some(path) = column.and_then(|column| column.strip_prefix(&name)?.strip_prefix('.')) {
         return match mem::take(value) {
             Json::Null => Ok(text(String::new())),
-            inner @ Json::Object(_) => item(inner, Some(path)),
+            inner @ Json::Object(_) => item(inner, Some(path), label),
             other => Err(format!("{name:?} is {}, and has no field {path:?}", other.kind())),
         };
     }

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use datasets::Label;
 use serde_json::{Value, json};
 
 use super::{PLAIN, gives, options, refuses};
@@ -59,7 +60,9 @@ fn a_mark_that_cannot_be_obeyed_is_refused_by_its_name() {
     for (field, words) in [
         (r#""loss_mask": [0, 1]"#, "\"loss_mask\" is a list"),
         (r#""mask": "Assistant""#, "\"mask\" seems to mark"),
-        (r#""label": 3"#, "\"label\" is 3"),
+        (r#""label": 3"#, "--label class"),
+        (r#""Label": "0""#, "--label class"),
+        (r#""label": "bad""#, "--label verdict"),
     ] {
         refuses(
             PLAIN,
@@ -89,6 +92,39 @@ fn a_marked_row_is_left_out_unless_it_is_plain_text() {
     let counts = [(2, "kto_tag"), (1, "label")];
     let counts = counts.map(|(count, name)| format!("{count} conversations that {name:?} marks as not to be learned"));
     assert_eq!((manifest.documents, report.skipped.to_string()), (3, counts.join(", ")));
+}
+
+#[test]
+fn a_numeric_label_drops_rows_only_as_a_verdict_and_two_answers_are_no_conversation() {
+    let dir = tempfile::tempdir().unwrap();
+    let paths = [dir.path().join("a.csv")];
+    fs::write(
+        &paths[0],
+        "chosen,rejected,prompt,completion,label\na,b,Q,no,0\nc,d,R,yes,1\n",
+    )
+    .unwrap();
+    let prepare = |label: Option<Label>, column: &str| {
+        let mut options = options(PLAIN, 32);
+        options.skips_bad = label.is_none();
+        (options.reading.label, options.reading.column) = (label, Some(column.to_owned()));
+        let prepared = datasets::prepare(&paths, &dir.path().join(format!("{label:?}{column}")), &options);
+        prepared
+            .map(|(manifest, report)| (manifest.documents, report.skipped.total()))
+            .map_err(|error| error.to_string())
+    };
+    assert_eq!(prepare(Some(Label::Class), "prompt,completion"), Ok((2, 0)));
+    assert_eq!(prepare(Some(Label::Verdict), "prompt,completion"), Ok((1, 1)));
+    assert_eq!(prepare(None, "prompt,label"), Ok((2, 0)));
+    assert!(
+        prepare(None, "prompt,completion")
+            .unwrap_err()
+            .contains("--label class")
+    );
+    assert!(
+        prepare(Some(Label::Class), "chosen,rejected")
+            .unwrap_err()
+            .contains("two answers")
+    );
 }
 
 #[test]

@@ -108,6 +108,7 @@ class _Hardware(Common, total=False):
 class Init(_Hardware, total=False):
     column: Word
     days: SupportsFloat | None
+    label: Word
     lora: bool | None
     members: Integer | None
     open: bool | None
@@ -135,6 +136,7 @@ class _Inference(_Compute, total=False):
 class Eval(_Inference, total=False):
     answers: AnyPath | None
     file: AnyPath | None
+    label: Word
     limit: Integer | None
     logits: bool | None
     open: Integer | None
@@ -178,6 +180,7 @@ class Propose(Vote, total=False):
 class Prepare(Common, total=False):
     column: Word
     held_out_permille: Integer | None
+    label: Word
     separator: Word
     seq_len: Integer | None
     skip_bad: bool | None

@@ -213,6 +213,9 @@ class Evaluation(TypedDict, total=False):
     max_tokens: int
     cut: int
     left_out: int
+    left_out_reasons: dict[str, int]
+    unreadable: int
+    shortened: int
     misses: list[dict[str, Any]]
     chance: float
     log_likelihoods: list[list[float]]
@@ -223,6 +226,7 @@ class Generation(TypedDict):
     prompt: str | None
     text: str | None
     ids: list[int]
+    unread_tokens: int
     branch: int | None
     round: int | None
     model_root: str | None

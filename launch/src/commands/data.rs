@@ -56,6 +56,9 @@ pub enum DataCommand {
         /// Field or column that has the text, in JSON and tables. QUESTION,ANSWER names the two of a conversation. Default: text, content, or a conversation.
         #[arg(long, value_name = "NAME")]
         column: Option<String>,
+        /// What a number in the field `label` beside a conversation means: class uses every row, and verdict leaves out those with 0.
+        #[arg(long, value_name = "class|verdict")]
+        label: Option<datasets::Label>,
         /// Text between two documents in one file; \n is a line break. Empty: each file is one document.
         #[arg(
             long,
@@ -124,6 +127,7 @@ pub fn run(command: DataCommand) -> Result<()> {
             seq_len,
             held_out_permille,
             column,
+            label,
             separator,
             skip_bad,
             json,
@@ -139,6 +143,7 @@ pub fn run(command: DataCommand) -> Result<()> {
                 held_out_permille,
                 reading: Reading {
                     column,
+                    label,
                     separator: crate::run_file::typed_separator(&separator).into(),
                 },
                 skips_bad: skip_bad,

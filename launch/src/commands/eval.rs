@@ -100,7 +100,7 @@ fn evaluate(args: &EvalArgs, device: Device, can_repeat: &mut bool) -> Result<()
     };
     let copy = training_text::copy_of_pipe(file)?;
     let file = copy.as_deref().unwrap_or(file);
-    match training_text::reading_of(&args.source, file) {
+    match training_text::reading_of(&args.source, file, args.label) {
         Some(_) if args.logits => Err(usage("--logits needs one file of plain text; leave it out")),
         Some(reading) => training_text::measure(&args.source, file, reading, device, args.json),
         None => on_text(args, Some(file), device),
@@ -185,8 +185,12 @@ fn prove(
 /// Measures the loss on the text that the run keeps for evaluation.
 fn held_out(args: &EvalArgs, device: Device) -> Result<()> {
     open_ended::must_name_peer(&args.source)?;
-    let any = AnyModel::unread(&args.source)?.within_learned_context();
+    let any = AnyModel::unread(&args.source)?;
     let texts = open_ended::held_out(&args.source, &any.loaded.vocabulary, args.sequences)?;
+    let longest = texts.iter().map(Vec::len).max().unwrap_or(0);
+    let any = any
+        .reaching(&args.source, longest.saturating_sub(1))?
+        .within_learned_context();
     let speaker = Speaker::of(any, device)?;
     let (HeldOut { loss, bits_per_byte }, sequences) = (speaker.loss(&texts)?, texts.len());
     let round = speaker.version.map(|version| version.round);
@@ -209,6 +213,7 @@ fn on_text(args: &EvalArgs, file: Option<&Path>, device: Device) -> Result<()> {
     if tokens.is_empty() {
         return Err(usage("eval: the text is empty; give at least one token"));
     }
+    let any = any.reaching(&args.source, tokens.len())?;
     let any = match args.logits {
         true => any.in_one_pass(tokens.len(), "--logits"),
         false => any.within_learned_context(),

@@ -10,7 +10,7 @@ use clap::Args;
 use datasets::Dataset;
 use gradient_verify::proof::Statement;
 use gradient_verify::proof::inference::Inference;
-use observer::output::{print_json, usage};
+use observer::output::{count, print_json, usage};
 use observer::peer_dir::PeerDir;
 use observer::plain;
 use serde_json::{Value, json};
@@ -21,7 +21,7 @@ use trainer::model::Model;
 
 use self::prompts::Line;
 use super::audit::proof;
-use crate::chat::{Chat, ChatArgs};
+use crate::chat::{Chat, ChatArgs, ending_turns};
 use crate::device::fault::catch;
 use crate::device::{ComputeArgs, device_for_generating};
 use crate::model::source::{AnyModel, ModelArgs};
@@ -33,7 +33,7 @@ pub struct GenerateArgs {
     /// The text to continue, or the question for a model that has learned conversations.
     #[arg(required_unless_present_any = ["ids", "prompts"])]
     pub prompt: Option<String>,
-    /// Continue each line of this file, or of standard input for `-`, many at once. In a .jsonl file, each line is a JSON string or {"prompt": …}.
+    /// Continue each line of this file, or of standard input for `-`, many at once. JSON, tables, Parquet and Arrow have the field `prompt`, and may have `system` and `id`.
     /// A prompt gets the answer that it gets alone, on a GPU up to rounding; each repetition of it takes the next seed.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["prompt", "ids", "prove"])]
     pub prompts: Option<PathBuf>,
@@ -92,20 +92,6 @@ impl GenerateArgs {
         };
         Ok(Format { args: self, chat })
     }
-
-    /// Returns the model for prompts of up to `longest` tokens, and the device on which it should generate.
-    fn fitted(&self, any: AnyModel, longest: usize, device: Device) -> Result<(AnyModel, Device)> {
-        let length = longest.saturating_add(self.max_tokens);
-        let any = match self.prove {
-            Some(_) => any.in_one_pass(length.saturating_sub(1), "--prove"),
-            None => any.within_learned_context(),
-        };
-        let device = match self.prove.is_none() && any.generates_in_bf16(device)? {
-            true => device,
-            false => device_for_generating(any.layout().total, device, &self.compute.device),
-        };
-        Ok((any.for_tokens(length), device))
-    }
 }
 
 /// Prompts as questions of a chat, or else as texts to continue.
@@ -115,6 +101,40 @@ struct Format<'a> {
 }
 
 impl Format<'_> {
+    /// Returns the model for prompts of up to `longest` tokens, and the device on which it should generate.
+    fn fitted(&self, any: AnyModel, longest: usize, device: Device) -> Result<(AnyModel, Device)> {
+        let (args, length) = (self.args, longest.saturating_add(self.args.max_tokens));
+        let mut any = match args.prove {
+            Some(_) => any.in_one_pass(length.saturating_sub(1), "--prove"),
+            None => any.reaching(&args.source, length)?.within_learned_context(),
+        };
+        if self.chat.is_some()
+            && let Some(vocabulary) = ending_turns(any.loaded.vocabulary.required()?)?
+        {
+            any.loaded.vocabulary = Vocabulary::Known(vocabulary);
+        }
+        let device = match args.prove.is_none() && any.generates_in_bf16(device)? {
+            true => device,
+            false => device_for_generating(any.layout().total, device, &args.compute.device),
+        };
+        Ok((any.for_tokens(length), device))
+    }
+
+    /// Returns how many tokens at the start of a text lie beyond the model's context.
+    ///
+    /// # Errors
+    /// The prompt is a question, which the model must read whole (exit code 2).
+    fn unread(&self, model: &Model, prompt: &[u32]) -> Result<usize> {
+        match prompt.len().saturating_sub(model.context()) {
+            1.. if self.chat.is_some() => Err(usage(format!(
+                "the question has {} tokens with its template, but the model's context has only {}; shorten it",
+                prompt.len(),
+                model.context()
+            ))),
+            unread => Ok(unread),
+        }
+    }
+
     /// Returns the tokens of a prompt, or those of `--ids` without one.
     fn tokens(&self, vocabulary: &Vocabulary, prompt: Option<&str>) -> Result<Vec<u32>> {
         match self.chat.as_ref().zip(prompt) {
@@ -167,14 +187,16 @@ fn generate_one(args: &GenerateArgs, device: Device, echo: &mut Option<&str>, ha
     let any = AnyModel::unread(&args.source)?;
     let format = args.format(&any.loaded.vocabulary)?;
     let tokens = format.tokens(&any.loaded.vocabulary, args.prompt.as_deref())?;
-    let (any, device) = args.fitted(any, tokens.len(), device)?;
+    let (any, device) = format.fitted(any, tokens.len(), device)?;
     let speaker = Speaker::of(any, device)?;
+    let unread = format.unread(&speaker.model, &tokens)?;
+    warn_of_unread(&speaker.model, usize::from(unread > 0));
     format.echo(echo);
     let show = format.show(&speaker.vocabulary, &tokens, has_printed);
     let ids = speaker.add(&tokens, &args.options(), show)?;
     if args.json {
         let text = speaker.vocabulary.decode_continuation(format.continued(&tokens), &ids);
-        return print_json(&report(args.prompt.as_deref(), text, &ids, speaker.version));
+        return print_json(&report(args.prompt.as_deref(), text, &ids, unread, speaker.version));
     }
     end_line(args, &ids);
     Ok(())
@@ -192,7 +214,7 @@ fn generate_proven(
     let identity = any.loaded.identity()?;
     let format = args.format(&any.loaded.vocabulary)?;
     let tokens = format.tokens(&any.loaded.vocabulary, args.prompt.as_deref())?;
-    let (AnyModel { loaded, .. }, device) = args.fitted(any, tokens.len(), device)?;
+    let (AnyModel { loaded, .. }, device) = format.fitted(any, tokens.len(), device)?;
     let mut model = loaded.writer(device)?;
     format.echo(echo);
     let mut show = format.show(&loaded.vocabulary, &tokens, has_printed);
@@ -202,7 +224,7 @@ fn generate_proven(
     let written = proof::write(file, &identity, &Statement::Inference(inference), &args.source)?;
     if args.json {
         let text = loaded.vocabulary.decode_continuation(format.continued(&tokens), &ids);
-        let mut report = report(args.prompt.as_deref(), text, &ids, loaded.version);
+        let mut report = report(args.prompt.as_deref(), text, &ids, 0, loaded.version);
         report["proof"] = written.report();
         report["proof"]["fingerprint_bytes"] = json!(fingerprints);
         return print_json(&report);
@@ -216,10 +238,14 @@ fn generate_proven(
 fn generate_many(args: &GenerateArgs, lines: &[Line], device: Device, can_repeat: &mut bool) -> Result<()> {
     let any = AnyModel::unread(&args.source)?;
     let format = args.format(&any.loaded.vocabulary)?;
-    let place = |line: &Line| format!("--prompts: line {}", line.number);
+    let place = |line: &Line| format!("--prompts: {}", line.place);
     let mut prompts = Vec::new();
     for line in lines {
-        let tokens = format.tokens(&any.loaded.vocabulary, Some(&line.text));
+        let tokens = match (&line.system, &format.chat) {
+            (Some(system), Some(chat)) => chat.question_after(system, &line.text),
+            (Some(_), None) => Err(usage("a system message needs the chat template; add --chat")),
+            (None, _) => format.tokens(&any.loaded.vocabulary, Some(&line.text)),
+        };
         prompts.push(Prompt {
             tokens: tokens.with_context(|| place(line))?,
             seed: line.seed,
@@ -228,17 +254,19 @@ fn generate_many(args: &GenerateArgs, lines: &[Line], device: Device, can_repeat
     let longest = prompts
         .iter()
         .fold(0, |longest, prompt| prompt.tokens.len().max(longest));
-    let (any, device) = args.fitted(any, longest, device)?;
+    let (any, device) = format.fitted(any, longest, device)?;
     let Speaker {
         vocabulary,
         model,
         version,
     } = Speaker::of(any, device)?;
+    let mut shortened = 0;
     for (line, prompt) in lines.iter().zip(&prompts) {
-        check_prompt(&model, &prompt.tokens)
-            .map_err(usage)
-            .with_context(|| place(line))?;
+        let checked = check_prompt(&model, &prompt.tokens).map_err(usage);
+        let unread = checked.and_then(|()| format.unread(&model, &prompt.tokens));
+        shortened += usize::from(unread.with_context(|| place(line))? > 0);
     }
+    warn_of_unread(&model, shortened);
     let mut reports = Vec::new();
     for (lines, prompts) in lines.chunks(PROMPTS_AT_ONCE).zip(prompts.chunks(PROMPTS_AT_ONCE)) {
         let answers = generate_all(&model, prompts, &args.options(), &mut |_, token| {
@@ -248,7 +276,8 @@ fn generate_many(args: &GenerateArgs, lines: &[Line], device: Device, can_repeat
         for ((line, prompt), ids) in lines.iter().zip(prompts).zip(answers) {
             let text = vocabulary.decode_continuation(format.continued(&prompt.tokens), &ids);
             if args.json {
-                reports.push(report(Some(&line.text), text, &ids, version));
+                let unread = format.unread(&model, &prompt.tokens)?;
+                reports.push(report(Some(&line.text), text, &ids, unread, version));
                 continue;
             }
             let between = if format.chat.is_some() { "\n" } else { "" };
@@ -263,9 +292,26 @@ fn generate_many(args: &GenerateArgs, lines: &[Line], device: Device, can_repeat
     Ok(())
 }
 
-fn report(prompt: Option<&str>, text: Option<String>, ids: &[u32], version: Option<ModelVersion>) -> Value {
+fn warn_of_unread(model: &Model, prompts: usize) {
+    if prompts > 0 {
+        tracing::warn!(
+            "the model's context has {} tokens, so it does not read the start of {}",
+            model.context(),
+            count(prompts as u64, "prompt")
+        );
+    }
+}
+
+fn report(
+    prompt: Option<&str>,
+    text: Option<String>,
+    ids: &[u32],
+    unread: usize,
+    version: Option<ModelVersion>,
+) -> Value {
     json!({
-        "prompt": prompt.unwrap_or_default(), "text": text, "ids": ids, "branch": version.map(|version| version.branch),
+        "prompt": prompt.unwrap_or_default(), "text": text, "ids": ids, "unread_tokens": unread,
+        "branch": version.map(|version| version.branch),
         "round": version.map(|version| version.round), "model_root": version.map(|version| version.model_root),
     })
 }

@@ -59,6 +59,9 @@ pub struct InitArgs {
     /// Field of each row or JSON object that has the text, if it has no usual name. QUESTION,ANSWER names the two fields of a conversation.
     #[arg(long, value_name = "NAME")]
     column: Option<String>,
+    /// What a number in the field `label` beside a conversation means: class uses every row, and verdict leaves out those with 0.
+    #[arg(long, value_name = "class|verdict")]
+    label: Option<datasets::Label>,
     /// Let this computer run the Python code in the model's repository, if transformers lacks the model. Members never run it.
     #[arg(long)]
     trust_remote_code: bool,
@@ -97,6 +100,7 @@ impl InitArgs {
             text: self.text.iter().map(name).collect(),
             tokenizer: self.tokenizer.as_ref().map(name),
             column: self.column.clone(),
+            label: self.label,
             lora: self.lora,
             trusts_code: self.trust_remote_code,
             has_gpu: expected.cards.is_none() && crate::device::device(None)?.is_cuda(),

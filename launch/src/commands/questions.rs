@@ -27,6 +27,8 @@ pub struct Task {
     pub benchmark: Option<&'static str>,
     /// The parts of each question. There is one, unless each choice has a prompt of its own.
     pub questions: Vec<Vec<MultipleChoice>>,
+    /// The number of questions that have lost their start, because they are longer than the model's context.
+    pub shortened: usize,
 }
 
 impl Task {
@@ -51,6 +53,7 @@ impl Task {
                 .collect();
             return Ok(Self {
                 benchmark: None,
+                shortened: 0,
                 questions,
             });
         };
@@ -63,6 +66,7 @@ impl Task {
         };
         Ok(Self {
             benchmark: Some(name),
+            shortened: 0,
             questions: records.iter().map(question).collect::<Result<_>>()?,
         })
     }
@@ -71,6 +75,13 @@ impl Task {
     pub fn within(mut self, context: Option<usize>) -> Self {
         let Some(context) = context else { return self };
         for parts in &mut self.questions {
+            let is_long = |whole: &MultipleChoice| {
+                whole
+                    .choices
+                    .iter()
+                    .any(|choice| whole.question.len() + choice.0.len() > context + 1)
+            };
+            self.shortened += usize::from(parts.iter().any(is_long));
             for whole in std::mem::take(parts) {
                 parts.extend(whole.choices.into_iter().map(|choice| {
                     let room = (context + 1).saturating_sub(choice.0.len()).max(1);

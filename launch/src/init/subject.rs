@@ -68,6 +68,7 @@ impl Subject {
         choose_kind(wish, &mut file);
         file.add("text", &named, AS_ASKED);
         file.add("column", &wish.column, AS_ASKED);
+        file.add("label", &wish.label, AS_ASKED);
         let is_preset = choose_model(wish, manifest_in(&sources).as_ref(), &mut file)?;
         let mut text = TextFacts::list(sources)?;
         if let (Some(why), Length::Usual, false) = (&text.unread, wish.length, is_preset) {
@@ -216,6 +217,7 @@ fn capture(wish: &Wish, source: &Path, text: &mut TextFacts, most: u64) -> Resul
         ..PrepareOptions::default()
     };
     options.reading.column.clone_from(&wish.column);
+    options.reading.label = wish.label;
     text.survey(&options, most)?;
     let tokens = match wish.length {
         Length::Tokens(tokens) => tokens,

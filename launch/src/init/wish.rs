@@ -15,6 +15,7 @@ pub struct Wish {
     pub text: Vec<String>,
     pub tokenizer: Option<String>,
     pub column: Option<String>,
+    pub label: Option<datasets::Label>,
     pub lora: bool,
     /// Whether Python may run the code in the model's own repository.
     pub trusts_code: bool,
@@ -36,6 +37,7 @@ impl Wish {
             text: Vec::new(),
             tokenizer: None,
             column: None,
+            label: None,
             lora: false,
             trusts_code: false,
             has_gpu: false,

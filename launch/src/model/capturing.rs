@@ -23,7 +23,7 @@ use crate::cache::Shelf;
 
 /// An empty file in the folder of a graph that has passed its trial in bf16.
 const BF16: &str = "trains-in-bf16";
-/// The context of a model that is captured only to read and write text. Each token costs a pass over all of it.
+/// The smallest context of a model that is captured only to read and write text. Each token may cost a pass over all of it.
 const READING_CONTEXT: usize = 512;
 
 /// The settings that are fixed in a graph.
@@ -35,10 +35,15 @@ pub struct Shape {
 }
 
 impl Shape {
-    /// Returns a shape for evaluating and generating. New adapters change nothing, and spare the trial the model's gradient.
-    pub fn for_reading(source: &Path, lora: Option<LoraConfig>) -> Self {
+    /// Returns a shape for evaluating and generating up to so many tokens, as far as the model's context allows. New adapters change nothing, and spare the trial the model's gradient.
+    pub fn for_reading(source: &Path, lora: Option<LoraConfig>, tokens: usize) -> Self {
+        // Powers of two keep the graphs in the cache few.
+        let wanted = tokens
+            .checked_next_power_of_two()
+            .unwrap_or(tokens)
+            .max(READING_CONTEXT);
         Self {
-            seq_len: longest_context(source).map_or(READING_CONTEXT, |most| most.min(READING_CONTEXT)),
+            seq_len: longest_context(source).map_or(READING_CONTEXT, |most| most.min(wanted)),
             micro_batch: 1,
             lora: lora.or(Some(LoraConfig { rank: 1, alpha: 1 })),
         }

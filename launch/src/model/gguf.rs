@@ -28,6 +28,7 @@ pub use self::modelfile::{MODEL, MODELFILE, name_in_ollama};
 use self::sampling::Sampling;
 use self::template::GoTemplate;
 use self::tokenizer::Tokenizer;
+use crate::model::vocabulary::{CHAT_KEY, generation};
 
 /// llama.cpp rounds each context up to a multiple of this many tokens.
 const CONTEXT_STEP: usize = 256;
@@ -82,6 +83,8 @@ impl<'a> GgufExport<'a> {
             self.license
                 .map(|name| ("general.license".to_owned(), Value::Text(name.to_owned()))),
         );
+        let has_learned_chat = generation(self.vocabulary, &[])[CHAT_KEY] == true;
+        metadata.extend(has_learned_chat.then(|| (CHAT_KEY.to_owned(), Value::Bool(true))));
         metadata.extend(tokenizer.metadata);
         let files = GgufFiles {
             export: self,

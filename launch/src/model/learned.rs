@@ -4,23 +4,26 @@ use std::ops::Range;
 
 use anyhow::Result;
 use coordinatorless::config::RunConfig;
-use datasets::{Manifest, Vocabulary, manifest_path};
+use datasets::provenance::Pieces;
+use datasets::{Dataset, Manifest, Vocabulary, manifest_path};
+use observer::output::usage;
 use observer::peer_dir::PeerDir;
 use serde_json::json;
 use trainer::checkpoint::Origin;
 use trainer::config::ModelConfig;
 use trainer::model::Layout;
 
-use crate::chat::{CHAT_KEY, TEMPLATE, shared_system, with_system};
-use crate::model::vocabulary::{GENERATION, generation};
+use crate::chat::{TEMPLATE, adds_by_itself, asking_as_written, end_of_answer, shared_system, with_system};
+use crate::model::vocabulary::{CHAT_KEY, GENERATION, generation};
 use crate::peer_files::{SETS, dataset};
 use crate::run_file::RunPlan;
 use crate::trainer_config::{ORIGIN_KEY, START_KEY};
 
 /// The most end tokens that a run adds to those of its vocabulary.
 const MAX_ENDS: usize = 256;
-/// A system message counts as the run's if all conversations in so many sequences have it.
-const SAMPLED_SEQUENCES: usize = 32;
+/// So many sequences show how a run's conversations are written. If its text has no note of a system message, one counts as the
+/// run's if all conversations in them have it.
+const SAMPLED_SEQUENCES: u64 = 32;
 /// Fewer conversations could have the same message by chance.
 const FEWEST_CONVERSATIONS: u64 = 16;
 /// A token counts as untrained if the nearest row is this close, as a share of the median distance. The end of an answer
@@ -90,23 +93,9 @@ fn end_tokens(dir: &PeerDir, vocabulary: &Vocabulary) -> Vec<u32> {
     of_document.into_iter().chain(of_answer).collect()
 }
 
-/// Returns the token that the chat template puts after an answer, unless that is ordinary text.
-fn end_of_answer(vocabulary: &Vocabulary) -> Option<u32> {
-    let talk =
-        [("user", "Which?"), ("assistant", "This one")].map(|(role, text)| json!({"role": role, "content": text}));
-    let text = vocabulary.chat_template().ok()??.render(&talk, false).ok()?;
-    let ids = vocabulary
-        .encode_rendered(&[text.rsplit_once("This one")?.1])
-        .ok()?
-        .concat();
-    let is_mark = |text: String| text.len() > 3 && text.starts_with('<') && text.ends_with('>');
-    ids.into_iter()
-        .find(|id| vocabulary.text_len([*id]) == 0 || is_mark(vocabulary.decode(&[*id])))
-}
-
 /// Returns a run's vocabulary, in which all that ends its documents and answers also ends a generated text. A base
 /// model that learns conversations gets the template with which they were written. If they all have one system message,
-/// the template adds it to a conversation without one.
+/// the template adds it to a conversation without one. The template also asks for an answer as they are written.
 pub fn with_end_tokens(dir: &PeerDir, vocabulary: &Vocabulary) -> Result<Vocabulary> {
     let earlier_ends = origin(dir)?.ends;
     // A predecessor that has learned conversations in bytes ends its answers with the last byte.
@@ -132,7 +121,29 @@ pub fn with_end_tokens(dir: &PeerDir, vocabulary: &Vocabulary) -> Result<Vocabul
     files.extend(template.map(|text| (TEMPLATE.to_owned(), text)));
     files.insert(GENERATION.to_owned(), format!("{keys:#}\n"));
     let vocabulary = Vocabulary::from_files(files)?.by_rules(vocabulary.rules())?;
-    let Some(system) = system_message(dir, &vocabulary) else {
+    let Some(data) = dir.run_config().ok().and_then(|run| dataset(dir, &run).ok()) else {
+        return Ok(vocabulary);
+    };
+    // Every member has the held-out sequences, so all decide alike.
+    let held_out = Some(data.manifest().held_out_sequences).filter(|count| *count > 0);
+    let sequences = sample(&data, held_out.unwrap_or(u64::MAX));
+    let as_written = asking_as_written(&vocabulary, &sequences).unwrap_or_else(|why| {
+        tracing::warn!("the chat template asks otherwise than the model was trained: {why}");
+        None
+    });
+    let vocabulary = as_written.unwrap_or(vocabulary);
+    let noted = Pieces::open(&dir.data(), data.manifest())
+        .ok()
+        .and_then(|pieces| pieces.system());
+    let system = match noted {
+        Some(noted) => Some(noted).filter(|noted| !noted.is_empty() && !adds_by_itself(&vocabulary, noted)),
+        None => shared_system(
+            &vocabulary,
+            &sample(&data, u64::MAX),
+            data.manifest().documents.min(FEWEST_CONVERSATIONS) as usize,
+        ),
+    };
+    let Some(system) = system else {
         return Ok(vocabulary);
     };
     Ok(with_system(&vocabulary, &system).unwrap_or_else(|_| {
@@ -143,29 +154,27 @@ pub fn with_end_tokens(dir: &PeerDir, vocabulary: &Vocabulary) -> Result<Vocabul
     }))
 }
 
-/// Returns the system message of all conversations in a sample of the run's text. The sample begins with the held-out
-/// sequences, which every member has.
-fn system_message(dir: &PeerDir, vocabulary: &Vocabulary) -> Option<String> {
-    let data = dataset(dir, &dir.run_config().ok()?).ok()?;
-    let manifest = Some(data.manifest()).filter(|manifest| manifest.masked)?;
+/// Returns at most `most` sequences of a text with conversations, beginning with the held-out ones.
+fn sample(data: &Dataset, most: u64) -> Vec<Vec<u32>> {
+    let manifest = data.manifest();
     let held_out = (0..manifest.held_out_sequences).map(|at| data.held_out(at));
     let all = held_out.chain((0..manifest.train_sequences).map(|at| data.train(at)));
-    let Ok(sequences) = Result::<Vec<_>, _>::from_iter(all.take(SAMPLED_SEQUENCES)) else {
-        tracing::warn!(
-            "this peer lacks the start of the run's text, so it cannot tell whether the model has learned a system message. If it has, give that message with each question"
-        );
-        return None;
+    let count = if manifest.masked {
+        most.min(SAMPLED_SEQUENCES)
+    } else {
+        0
     };
-    shared_system(
-        vocabulary,
-        &sequences,
-        manifest.documents.min(FEWEST_CONVERSATIONS) as usize,
-    )
+    Result::from_iter(all.take(count as usize)).unwrap_or_else(|_| {
+        tracing::warn!(
+            "this peer lacks the start of the run's text, so it cannot tell how the model has learned to be asked. If it has learned a system message, give that with each question"
+        );
+        Vec::new()
+    })
 }
 
-/// Warns of each end token whose row in the model's head is almost that of another token. Adapters do not change the
+/// Refuses an end token whose row in the model's head is almost that of another token. Adapters do not change the
 /// head, so they can never prefer one of the two. `read` returns whole rows of the parameters.
-pub fn warn_of_untrained_ends(
+pub fn must_know_ends(
     dir: &PeerDir,
     vocabulary: &Vocabulary,
     model: &ModelConfig,
@@ -206,10 +215,10 @@ pub fn warn_of_untrained_ends(
             .get(1)
             .is_some_and(|nearest| *nearest <= UNTRAINED * distances[distances.len() / 2])
         {
-            tracing::warn!(
-                "the model has never been trained to write {:?}, which ends this run's texts, and LoRA cannot teach it: the model may not stop. Start from a model that knows this token, such as its instruction-tuned version, or train without LoRA",
+            return Err(usage(format!(
+                "the model has never been trained to write {:?}, which ends this run's texts, and LoRA cannot teach it: the model may not stop. Start from a model that knows this token, such as its instruction-tuned version, or train without LoRA. To train all the same, set accept_untrained_end = true",
                 vocabulary.decode(&[token])
-            );
+            )));
         }
     }
     Ok(())

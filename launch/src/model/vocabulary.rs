@@ -13,6 +13,9 @@ use trainer::checkpoint::gguf::Gguf;
 use trainer::checkpoint::gguf_vocabulary;
 
 pub const GENERATION: &str = "generation_config.json";
+/// The key of `generation_config.json` that is true if a run has trained the model on conversations. A GGUF file has
+/// the key only then.
+pub const CHAT_KEY: &str = "murmur_chat";
 
 /// The vocabulary of a model.
 pub enum Vocabulary {
@@ -27,10 +30,18 @@ impl Vocabulary {
         if path.is_dir() {
             return datasets::Vocabulary::open(path).into();
         }
-        match Gguf::open(path).and_then(|gguf| gguf_vocabulary(&gguf)) {
-            Ok(files) => datasets::Vocabulary::from_files(files).into(),
-            Err(error) => Self::None(error.to_string()),
+        let read = |gguf: Gguf| Ok((gguf_vocabulary(&gguf)?, gguf.get(CHAT_KEY).is_some()));
+        let (mut files, has_learned_chat) = match Gguf::open(path).and_then(read) {
+            Ok(found) => found,
+            Err(error) => return Self::None(error.to_string()),
+        };
+        if has_learned_chat {
+            let text = files.entry(GENERATION.to_owned()).or_default();
+            let mut keys: Value = serde_json::from_str(text).unwrap_or_default();
+            keys[CHAT_KEY] = json!(true);
+            *text = keys.to_string();
         }
+        datasets::Vocabulary::from_files(files).into()
     }
 
     /// Returns the token ids of a text that the model will continue. So no end token follows them, even if the tokenizer

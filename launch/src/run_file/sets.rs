@@ -7,7 +7,7 @@ use anyhow::Result;
 use coordinatorless::config::RunConfig;
 use coordinatorless::config::mix::{DATA, DataSet, MAIN, MAX_WEIGHT, Weights};
 use coordinatorless::types::Hash;
-use datasets::Reading;
+use datasets::{Label, Reading};
 use observer::output::{Bytes, usage};
 use serde::{Deserialize, Deserializer};
 use toml::{Table, Value};
@@ -31,6 +31,7 @@ pub struct PlannedSet {
     pub text: Vec<PathBuf>,
     pub column: Option<String>,
     pub separator: Option<String>,
+    pub label: Option<Label>,
     /// By default, a text on the Hub is streamed if the run's first text is, and if its files allow it.
     pub(crate) stream: Option<bool>,
     pub(super) stream_block_bytes: Option<Bytes>,
@@ -40,6 +41,7 @@ impl PlannedSet {
     pub(crate) fn reading(&self) -> Reading {
         Reading {
             column: self.column.clone(),
+            label: self.label,
             separator: self.separator.clone().map_or(Reading::default().separator, Into::into),
         }
     }

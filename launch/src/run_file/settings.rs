@@ -37,6 +37,9 @@ pub(super) struct Settings {
     pub held_out_permille: u32,
     pub column: Option<String>,
     pub separator: Option<String>,
+    pub label: Option<datasets::Label>,
+    #[serde(default)]
+    pub accept_untrained_end: bool,
     #[serde(default)]
     pub mirrors: Vec<String>,
     #[serde(default)]

@@ -10,7 +10,7 @@ use toml_parser::Source;
 use toml_parser::lexer::{Token, TokenKind};
 
 /// Settings that are texts, even if they look like numbers.
-const TEXTS: [&str; 12] = [
+const TEXTS: [&str; 13] = [
     "name",
     "notice",
     "notice_link",
@@ -20,6 +20,7 @@ const TEXTS: [&str; 12] = [
     "tokenizer",
     "column",
     "separator",
+    "label",
     "model",
     "preset",
     "from",

@@ -104,6 +104,20 @@ fn a_run_shows_its_score_and_its_model_is_asked_as_it_was_trained() {
             .contains("Sort ")
     );
 
+    let greedy = |model: &str, options: &str| {
+        report(
+            home,
+            &format!("generate --model {model} --temperature 0 --max-tokens 4 {options}"),
+        )
+    };
+    assert_eq!(
+        greedy("ollama/model.gguf", "907y")["text"],
+        greedy("model", "907y")["text"]
+    );
+    let long = "7y".repeat(40);
+    refused(home, &["generate", "--model=model", &long], 2, &["context has only 64"]);
+    assert_eq!(greedy("model", &format!("{long} --chat=false"))["unread_tokens"], 16);
+
     let choices = |(question, answer)| json!({"question": question, "choices": ["yes", "no"], "answer": answer});
     write_lines(home, "choices.jsonl", (900..910).map(example).map(choices));
     let likelihoods = |options| {
@@ -120,6 +134,43 @@ fn a_run_shows_its_score_and_its_model_is_asked_as_it_was_trained() {
 
     scores_files(home);
     proves_scores(home);
+}
+
+#[test]
+fn a_template_that_merges_the_system_message_and_asks_with_more_words_is_used_as_in_training() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    let template = "{% for m in messages if m.role != 'system' %}<{{ m.role }}>\
+        {{ messages[0].content ~ '\n\n' if loop.first and messages[0].role == 'system' }}{{ m.content }}{{ eos_token }}{% endfor %}\
+        {% if add_generation_prompt %}<assistant><think></think>{% endif %}\n";
+    fs::create_dir(home.join("words")).unwrap();
+    for (name, text) in datasets::Vocabulary::bytes().for_conversations().files() {
+        fs::write(home.join("words").join(name), text).unwrap();
+    }
+    fs::write(home.join("words/chat_template.jinja"), template).unwrap();
+    let rows = (0..100)
+        .map(example)
+        .map(|(question, answer)| conversation(Some("Sort."), &question, answer));
+    write_lines(home, "train.jsonl", rows);
+    fs::write(home.join("run.toml"), format!("tokenizer = 'words'{RUN}")).unwrap();
+    printed(home, "train run.toml --dir a --rounds 1 --threads 1 --device cpu");
+    printed(home, "export --dir a model");
+    printed(home, "eval --model model --file a/data");
+    for model in ["--dir a", "--model model"] {
+        printed(home, &format!("generate {model} 7y --max-tokens 1 --prove asked.proof"));
+        let asked = report(home, &format!("audit asked.proof {model} --prompt 7y"));
+        let prompt = asked["prompt"].as_str().unwrap();
+        assert!(
+            prompt.starts_with("<user>Sort.\n\n7y") && prompt.ends_with("<assistant>"),
+            "{asked}"
+        );
+    }
+}
+
+#[test]
+fn a_dataset_in_place_of_a_run_file_is_refused_unread() {
+    let home = tempfile::tempdir().unwrap();
+    refused(home.path(), &["plan", "/dev/zero"], 2, &["no run file"]);
 }
 
 fn scores_files(home: &Path) {
@@ -160,6 +211,32 @@ fn scores_files(home: &Path) {
         2,
         &["have choices"],
     );
+
+    let rows = [
+        ("7y", "yes", 1),
+        ("8x", "no", 0),
+        ("9y", "", 1),
+        (&"7y".repeat(40), "yes", 1),
+    ];
+    let rows = rows.map(|(question, answer, label)| json!({"question": question, "answer": answer, "label": label}));
+    write_lines(
+        home,
+        "rows.jsonl",
+        rows.into_iter().chain([json!({"text": "No question."})]),
+    );
+    let eval = "eval --model model --tasks rows.jsonl";
+    refused(
+        home,
+        &words(&format!("{eval} --answers all.jsonl")),
+        2,
+        &["--label class"],
+    );
+    for (label, asked) in [("class", 2), ("verdict", 1)] {
+        let found = report(home, &format!("{eval} --label {label}"));
+        assert!(found["questions"] == asked && found["left_out"] == 5 - asked, "{found}");
+    }
+    let text = printed(home, &format!("{eval} --label class"));
+    assert!(text.lines().next().unwrap().contains("3 left out (1 "), "{text}");
 
     let prose = |i| json!({"question": "Why", "answer": format!("a b c d e f {i} g h")});
     write_lines(home, "prose.jsonl", (0..5).map(prose));

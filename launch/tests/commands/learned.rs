@@ -151,7 +151,7 @@ fn an_export_keeps_its_configuration_and_trains_again_on_the_prepared_text() {
 }
 
 #[test]
-fn conversations_add_the_end_of_an_answer_and_lora_says_if_it_cannot_learn_it() {
+fn conversations_add_the_end_of_an_answer_and_lora_is_refused_if_it_cannot_learn_it() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     base_model(home, 259);
@@ -161,14 +161,14 @@ fn conversations_add_the_end_of_an_answer_and_lora_says_if_it_cannot_learn_it() 
             + "\n"
     };
     fs::write(home.join("talks.jsonl"), String::from_iter((0..300).map(talk))).unwrap();
-    let said = run(
+    let train = format!("{TRAIN} a --set text=talks.jsonl --set training.lora.rank=2");
+    refused(
         home,
-        &format!("{TRAIN} a --set text=talks.jsonl --set training.lora.rank=2"),
+        &Vec::from_iter(train.split(' ')),
+        2,
+        &["never been trained to write \"</turn>\""],
     );
-    assert!(
-        said.contains("never been trained to write \"</turn>\"") && !said.contains("</s>"),
-        "{said}"
-    );
+    run(home, &format!("{train} --set accept_untrained_end=true"));
     run(home, "export --dir a out");
     run(home, "export --dir a --adapters adapters");
     for file in [

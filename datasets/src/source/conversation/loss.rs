@@ -6,6 +6,7 @@
 
 use super::fields::{field, is_named};
 use crate::json::Json;
+use crate::source::file::{Label, UNCERTAIN_LABEL};
 
 /// The marks that are true if the model learns. OpenAI has `weight`, ms-swift and XTuner have `loss`, Axolotl has `train`
 /// and `training`, and slime has `step_loss_mask`.
@@ -61,13 +62,35 @@ pub(in crate::source) fn is_column(name: &str) -> bool {
 }
 
 /// Returns the mark of a record. The columns that the user has named in `column` are no marks.
-pub(in crate::source) fn of_record(record: &Json, column: Option<&str>) -> Result<Option<Mark>, String> {
+pub(in crate::source) fn of_record(
+    record: &Json,
+    column: Option<&str>,
+    label: Option<Label>,
+) -> Result<Option<Mark>, String> {
     let mut texts = Vec::from_iter(column.into_iter().flat_map(|column| column.split(',')));
     if has_two_answers(record) {
         texts.extend(TWO_ANSWERS);
     }
+    texts.extend((label == Some(Label::Class)).then_some("label"));
     let is_text = |name: &str| texts.iter().any(|text| is_named(name, text.trim()));
-    among(record.fields().iter().filter(|(name, _)| !is_text(name)), Level::Record)
+    let marks = record.fields().iter().filter(|(name, _)| !is_text(name));
+    let is_uncertain = |(name, value): &(String, Json)| is_named(name, "label") && may_be_class(value);
+    if label.is_none() && marks.clone().any(is_uncertain) {
+        return Err(UNCERTAIN_LABEL.to_owned());
+    }
+    among(marks, Level::Record)
+}
+
+/// Returns whether a value would count as a verdict, and is neither true nor false.
+fn may_be_class(value: &Json) -> bool {
+    match value {
+        Json::Text(text) => is_bad(text) || text.trim().parse().is_ok_and(f64::is_finite),
+        value => matches!(value, Json::Number(_)),
+    }
+}
+
+fn is_bad(text: &str) -> bool {
+    BAD.iter().any(|bad| bad.eq_ignore_ascii_case(text.trim()))
 }
 
 /// Returns whether `chosen` and `rejected` are answers, even if they spell a flag.
@@ -123,7 +146,6 @@ pub(in crate::source) fn read(name: &str, value: &Json, level: Level) -> Result<
         };
     };
     let is_verdict = VERDICTS.iter().any(|verdict| verdict.0 == name);
-    let is_bad = |text: &str| BAD.iter().any(|bad| bad.eq_ignore_ascii_case(text.trim()));
     let learns = match number(value) {
         Some(number) if number == 0.0 || number == 1.0 => (number == 1.0) == for_learning,
         Some(_) if is_verdict && name != "label" => return Ok(None),

@@ -30,6 +30,7 @@ use crate::device::{ComputeArgs, is_pipe, model_for_inference};
 use crate::model::source::{AnyModel, LoadedModel, ModelArgs};
 use crate::model::vocabulary::Vocabulary;
 use crate::peer_files::{held_out_sample, text_root};
+use crate::scoring::Scorer;
 
 #[derive(Debug, Args)]
 pub struct ProofArgs {
@@ -46,6 +47,14 @@ pub struct ProofArgs {
     /// Compare the questions with those of this file or benchmark.
     #[arg(long, value_name = "FILE", help_heading = "For a proof of `eval`")]
     tasks: Option<PathBuf>,
+    /// Read the field `label` of --tasks as `eval --label` has.
+    #[arg(
+        long,
+        value_name = "class|verdict",
+        requires = "tasks",
+        help_heading = "For a proof of `eval`"
+    )]
+    label: Option<datasets::Label>,
     #[command(flatten)]
     chat: ChatArgs,
 }
@@ -344,12 +353,15 @@ fn of_score(
     loaded: LoadedModel,
     context: usize,
 ) -> Result<Outcome> {
-    let claimed = claimed_task(score)?;
+    let claimed = claimed_task(score, loaded.vocabulary.required()?.for_conversations())?;
     let asking = Asking {
         model,
         vocabulary: &loaded.vocabulary,
         context,
         chat: &args.chat,
+        label: args
+            .label
+            .or(matches!(claimed.scorer, Scorer::First(_)).then_some(datasets::Label::Verdict)),
         scorer: Some(claimed.scorer.clone()),
         max_tokens: Some(claimed.max_tokens),
         limit: usize::MAX,
@@ -358,7 +370,7 @@ fn of_score(
         .source(score.source)?
         .map(|(name, source)| asking.read(&name, &source));
     let known = match source.transpose()? {
-        Some(OpenEnded::Scored(task)) => Some(task),
+        Some(OpenEnded::Scored(task)) => Some(*task),
         _ => None,
     };
     let flaw = flaw_of_score(score, &claimed, loaded.vocabulary.required()?.for_conversations());
@@ -372,7 +384,7 @@ fn of_score(
     let flaw = found.flaw.map(unwritten).or(flaw);
 
     let (right, questions) = (score.right, score.answers.len());
-    let of_source = known.map(|task| task.questions.len() + task.left_out);
+    let of_source = known.map(|task| task.questions.len() as u64 + task.left_out.total());
     let lines = vec![
         format!(
             "claims {}, by the scorer {:?}, with answers of up to {}",

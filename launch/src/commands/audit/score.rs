@@ -3,6 +3,7 @@
 use anyhow::Result;
 use coordinatorless::types::Hash;
 use datasets::Vocabulary;
+use datasets::source::Tally;
 use gradient_verify::proof::evaluation::MAX_ITEMS;
 use gradient_verify::proof::inference::Inference;
 use gradient_verify::proof::score::{self, MAX_ENDS, MAX_TEXT_BYTES, Score};
@@ -10,7 +11,8 @@ use observer::output::usage;
 use trainer::generate::GenerateOptions;
 use trainer::model::Model;
 
-use crate::scoring::{Answer, GenerationTask, Question};
+use crate::commands::questions::open_ended::turn_for;
+use crate::scoring::{Answer, GenerationTask, Question, Scorer};
 
 /// Makes the statement that `model` has written these answers.
 ///
@@ -36,7 +38,7 @@ pub fn statement(model: &Model, source: Hash, task: &GenerationTask, answers: &[
     };
     Ok(Score {
         source,
-        scorer: task.scorer.to_string(),
+        scorer: task.scorer.in_proof(),
         max_tokens: task.max_tokens,
         context: task.context,
         ends: task.ends.clone(),
@@ -49,19 +51,22 @@ pub fn statement(model: &Model, source: Hash, task: &GenerationTask, answers: &[
 ///
 /// # Errors
 /// The proof names an unknown scorer (exit code 2).
-pub fn claimed_task(score: &Score) -> Result<GenerationTask> {
+pub fn claimed_task(score: &Score, vocabulary: &Vocabulary) -> Result<GenerationTask> {
     let question = |answer: &score::Answer| Question {
         prompt: answer.inference.prompt.clone(),
         expected: answer.expected.clone(),
     };
     let unknown = |_| usage("the proof names a scorer that this release does not know; update Murmur");
+    let scorer = Scorer::of_proof(&score.scorer).map_err(unknown)?;
     Ok(GenerationTask {
+        turn: turn_for(Some(&scorer), vocabulary),
         questions: score.answers.iter().map(question).collect(),
-        scorer: score.scorer.parse().map_err(unknown)?,
+        scorer,
         ends: score.ends.clone(),
         max_tokens: score.max_tokens,
         context: score.context,
-        left_out: 0,
+        left_out: Tally::default(),
+        shortened: 0,
     })
 }
 
@@ -87,7 +92,7 @@ pub fn difference(claimed: &GenerationTask, source: &GenerationTask) -> Option<S
     let mut indices = 0..claimed.questions.len();
     if let Some(index) = indices.find(|index| source.questions.get(*index) != claimed.questions.get(*index)) {
         return Some(format!(
-            "question {} differs from that of --tasks. If `eval` had --chat or --system, give them here too",
+            "question {} differs from that of --tasks. If `eval` had --chat, --system or --label, give them here too",
             index + 1
         ));
     }

@@ -33,6 +33,9 @@ pub struct EvalArgs {
     /// The benchmarks hellaswag, arc_easy, arc_challenge, piqa, winogrande, openbookqa, boolq, sciq and mmlu have choices. A file with choices has one JSON object a line, {"question": …, "choices": […], "answer": 0 or "A"}, or a table with the columns question, A, B, … and answer.
     #[arg(long, value_name = "NAME|FILE,…", conflicts_with_all = ["text", "file", "ids"])]
     pub tasks: Option<PathBuf>,
+    /// What a number in the field `label` beside a conversation means: class uses every row, and verdict leaves out those with 0.
+    #[arg(long, value_name = "class|verdict")]
+    pub label: Option<datasets::Label>,
     #[command(flatten)]
     pub chat: ChatArgs,
     /// Write a proof of the result to this file, for `murmur audit`. A peer signs it with its key.

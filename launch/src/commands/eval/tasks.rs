@@ -13,7 +13,7 @@ use trainer::model::Model;
 
 use super::answers::Answers;
 use super::args::EvalArgs;
-use super::written::{ANSWERS_FILE, WrittenAnswers};
+use super::written::{ANSWERS_FILE, WrittenAnswers, left_out_in_words, shortened_in_words};
 use crate::commands::audit::{self, proof};
 use crate::commands::questions::Task;
 use crate::commands::questions::open_ended::{Asking, OpenEnded};
@@ -50,7 +50,7 @@ impl AnyTask {
         match self {
             Self::Choices(task) => task.longest(),
             Self::OpenEnded(OpenEnded::Scored(task)) => task.longest(),
-            Self::OpenEnded(OpenEnded::Prose(sequences)) => sequences.iter().map(Vec::len).max().unwrap_or(0),
+            Self::OpenEnded(OpenEnded::Prose(sequences, _)) => sequences.iter().map(Vec::len).max().unwrap_or(0),
         }
     }
 
@@ -62,7 +62,12 @@ impl AnyTask {
                 if args.logits {
                     report["log_likelihoods"] = json!(likelihoods);
                 }
-                (result.to_string(), report, String::new())
+                report["shortened"] = json!(task.shortened);
+                (
+                    format!("{result}{}", shortened_in_words(task.shortened)),
+                    report,
+                    String::new(),
+                )
             }
             Self::OpenEnded(OpenEnded::Scored(task)) => {
                 model.exclude(loaded.vocabulary.ids_without_text(loaded.architecture.vocab_size()));
@@ -70,11 +75,16 @@ impl AnyTask {
                 model.exclude(Vec::new());
                 (written.to_string(), written.report(), written.lines(name))
             }
-            Self::OpenEnded(OpenEnded::Prose(sequences)) => {
+            Self::OpenEnded(OpenEnded::Prose(sequences, left_out)) => {
                 let found = HeldOut::measure(model, sequences, loaded.vocabulary.required()?);
                 let HeldOut { loss, bits_per_byte } = found.map_err(usage)?;
-                let text = format!("loss {loss:.4} nats per token (perplexity {:.2})\n{PROSE}.", loss.exp());
-                let report = json!({"loss": loss, "perplexity": loss.exp(), "bits_per_byte": bits_per_byte, "scorer": null, "why": PROSE});
+                let text = format!(
+                    "loss {loss:.4} nats per token (perplexity {:.2}){}\n{PROSE}.",
+                    loss.exp(),
+                    left_out_in_words(left_out)
+                );
+                let report = json!({"loss": loss, "perplexity": loss.exp(), "bits_per_byte": bits_per_byte, "scorer": null, "why": PROSE,
+                    "left_out": left_out.total(), "left_out_reasons": left_out});
                 (text, report, String::new())
             }
         };
@@ -86,8 +96,9 @@ fn asking<'a>(args: &'a EvalArgs, any: &'a AnyModel) -> Result<Asking<'a>> {
     Ok(Asking {
         model: &args.source,
         vocabulary: &any.loaded.vocabulary,
-        context: any.learned_context().unwrap_or(any.loaded.architecture.context()),
+        context: any.learned_context().unwrap_or(any.longest_context()),
         chat: &args.chat,
+        label: args.label,
         scorer: args.scoring.scorer()?,
         max_tokens: args.scoring.max_tokens.map(|tokens| tokens as usize),
         limit: args.scoring.limit.map_or(usize::MAX, |limit| limit as usize),
@@ -107,11 +118,12 @@ pub(super) fn must_fit<'a>(args: &EvalArgs, mut sources: impl Iterator<Item = &'
 /// Answers the questions of all tasks. Reads all of them first, so that a bad file does not end hours of work.
 pub(super) fn answer(args: &EvalArgs, device: Device, given: &Path, can_repeat: &mut bool) -> Result<()> {
     let sources = sources(given)?;
-    must_fit(args, sources.iter().map(|(_, source)| source))?;
     let any = AnyModel::unread(&args.source)?;
     let read = |(name, source): &(String, Source)| AnyTask::read(args, &any, name, source);
     let tasks: Vec<AnyTask> = sources.iter().map(read).collect::<Result<_>>()?;
-    let any = any.for_tokens(tasks.iter().map(AnyTask::longest).max().unwrap_or(0));
+    must_fit(args, sources.iter().map(|(_, source)| source))?;
+    let longest = tasks.iter().map(AnyTask::longest).max().unwrap_or(0);
+    let any = any.reaching(&args.source, longest)?.for_tokens(longest);
     let (mut model, loaded) = any.into_model(device)?;
     let (mut reports, mut answers) = (Vec::new(), String::new());
     for ((name, _), task) in sources.iter().zip(&tasks) {

@@ -42,16 +42,20 @@ pub(super) fn copy_of_pipe(file: &Path) -> Result<Option<TempPath>> {
 }
 
 /// Returns how a source must be prepared, or `None` if it is one file with nothing but plain text. A file that the usual
-/// rules cannot read gets the `column` of the peer's run.
-pub(super) fn reading_of(model: &ModelArgs, file: &Path) -> Option<Reading> {
-    let usual = Reading::default();
+/// rules cannot read gets the `column` and the `label` of the peer's run.
+pub(super) fn reading_of(model: &ModelArgs, file: &Path, label: Option<datasets::Label>) -> Option<Reading> {
+    let usual = Reading {
+        label,
+        ..Reading::default()
+    };
     if hub::url(file).is_some() || file.is_dir() {
         return Some(usual);
     }
     let of_run = || {
         let data = slots::find(&model.dir).ok()?.data();
         let pieces = Pieces::open(&data, &manifest_of(&data).ok()?).ok()?;
-        Some(pieces.all().first()?.list.reading.clone()).filter(|reading| reading.column.is_some())
+        Some(pieces.all().first()?.list.reading.clone())
+            .filter(|reading| reading.column.is_some() || reading.label.is_some())
     };
     match documents(file, file, &usual).find(|document| !matches!(document, Ok(Document::Text(_))))? {
         Ok(_) => Some(usual),

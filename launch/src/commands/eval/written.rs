@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
+use datasets::source::Tally;
 use observer::accuracy::Accuracy;
 use observer::output::count;
 use observer::output::file::FileKind;
@@ -90,6 +91,14 @@ impl<'a> WrittenAnswers<'a> {
         self.answers.iter().filter(|answer| answer.is_cut).count()
     }
 
+    /// Returns the number of answers in which the scorer finds nothing to compare.
+    fn unreadable(&self) -> usize {
+        let verdicts = self
+            .each()
+            .map(|(_, (question, answer))| self.task.scorer.judge(&answer.text, &question.expected));
+        verdicts.filter(Option::is_none).count()
+    }
+
     fn misses(&self) -> impl Iterator<Item = (usize, (&Question, &Answer))> {
         self.each().filter(|(_, (_, answer))| !answer.is_right).take(MISSES)
     }
@@ -124,7 +133,8 @@ impl<'a> WrittenAnswers<'a> {
             "questions": accuracy.questions, "right": accuracy.right, "accuracy": accuracy.share(),
             "accuracy_error": accuracy.error(), "accuracy_interval": accuracy.interval(),
             "scorer": self.task.scorer.to_string(), "max_tokens": self.task.max_tokens, "cut": self.cut(),
-            "left_out": self.task.left_out,
+            "left_out": self.task.left_out.total(), "left_out_reasons": self.task.left_out,
+            "unreadable": self.unreadable(), "shortened": self.task.shortened,
             "misses": Vec::from_iter(self.misses().map(|miss| self.line(None, miss))),
         });
         if let Some(flexible) = self.flexible() {
@@ -153,6 +163,25 @@ impl<'a> WrittenAnswers<'a> {
     }
 }
 
+/// Returns the end of a result's line that accounts for the rows without a part in it.
+pub(super) fn left_out_in_words(left_out: &Tally) -> String {
+    match left_out.total() {
+        0 => String::new(),
+        total => format!("; {total} left out ({left_out})"),
+    }
+}
+
+/// Returns the end of a result's line that counts the prompts without their start.
+pub(super) fn shortened_in_words(prompts: usize) -> String {
+    match prompts {
+        0 => String::new(),
+        prompts => format!(
+            "; the model's context cut off the start of {}",
+            count(prompts as u64, "prompt")
+        ),
+    }
+}
+
 /// Returns a text in quotes, with escapes for line breaks and control characters. Of a long text, it shows both ends.
 fn shown(text: &str) -> String {
     let starts = || text.char_indices().map(|(start, _)| start);
@@ -169,6 +198,12 @@ impl fmt::Display for WrittenAnswers<'_> {
         if let Some(flexible) = self.flexible() {
             write!(f, "; {flexible} {}", Scorer::Gsm8kFlexible.in_words())?;
         }
+        if self.unreadable() > 0 {
+            let answers = count(self.unreadable() as u64, "answer");
+            write!(f, "; {answers} in a form that this scorer cannot read counted as wrong")?;
+        }
+        f.write_str(&left_out_in_words(&self.task.left_out))?;
+        f.write_str(&shortened_in_words(self.task.shortened))?;
         if self.cut() > 0 {
             write!(
                 f,

@@ -293,8 +293,8 @@ fn fill(
     BaseModel::install(plan, predecessor, dir, &mut config)?;
     if let Some(start) = start {
         start.list_in(&mut config)?;
-        if plan.training.lora.is_some() {
-            learned::warn_of_untrained_ends(dir, &plan.tokenizer, plan.model.decoder()?, |rows| {
+        if plan.training.lora.is_some() && !plan.accepts_untrained_end {
+            learned::must_know_ends(dir, &plan.tokenizer, plan.model.decoder()?, |rows| {
                 start.model.values(rows)
             })?;
         }

@@ -130,6 +130,7 @@ fn changed_reading(reading: &Reading, held_out: u32, stored: &Provenance) -> Vec
     let changed = [
         (held_out != stored.held_out_permille).then(|| ("held_out_permille", held_out != default_held_out())),
         (reading.column != stored.reading.column).then_some(("column", reading.column.is_some())),
+        (reading.as_stored().label != stored.reading.as_stored().label).then_some(("label", reading.label.is_some())),
         // Earlier releases stored a typed `\n` as two characters.
         (new != old && *new != typed_separator(old)).then(|| ("separator", *new != Reading::default().separator)),
     ];

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::Result;
+use datasets::source::Tally;
 use observer::output::usage;
 use rand_mt::Mt;
 
@@ -10,7 +11,7 @@ use super::layout;
 use super::plain::{self, Record};
 use crate::chat::Chat;
 use crate::model::vocabulary::Vocabulary;
-use crate::scoring::{GenerationTask, Question, Scorer};
+use crate::scoring::{BEYOND_LIMIT, GenerationTask, Question, Scorer, Turn};
 
 pub const NAME: &str = "gsm8k";
 /// The test split and the training split on the Hub.
@@ -46,6 +47,8 @@ pub fn read(test: &Path, train: &Path, how: &Prompting<'_>) -> Result<Generation
     }
     let room = how.context.saturating_sub(how.max_tokens).max(how.context.div_ceil(2));
     let (mut random, mut questions) = (Mt::new_with_key([SEED]), Vec::new());
+    let (mut shortened, mut left_out) = (0, Tally::default());
+    (how.limit..test.len()).for_each(|_| left_out.add(BEYOND_LIMIT));
     for (question, expected) in test.into_iter().take(how.limit) {
         let mut text = String::new();
         for (question, answer) in sample(&mut random, examples.len()).into_iter().map(|at| &examples[at]) {
@@ -56,6 +59,7 @@ pub fn read(test: &Path, train: &Path, how: &Prompting<'_>) -> Result<Generation
             Some(chat) => chat.question(&text)?,
             None => how.vocabulary.encode(&text)?,
         };
+        shortened += usize::from(prompt.len() > room);
         prompt.drain(..prompt.len().saturating_sub(room));
         questions.push(Question { prompt, expected });
     }
@@ -65,7 +69,9 @@ pub fn read(test: &Path, train: &Path, how: &Prompting<'_>) -> Result<Generation
         ends: how.vocabulary.required()?.ends().to_vec(),
         max_tokens: how.max_tokens,
         context: how.context,
-        left_out: 0,
+        turn: Turn::of(how.vocabulary.required()?.for_conversations()),
+        left_out,
+        shortened,
     })
 }
 

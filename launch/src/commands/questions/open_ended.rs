@@ -5,18 +5,19 @@ use std::path::Path;
 use anyhow::Result;
 use clap::Args;
 use datasets::prepare::read_test_set;
-use datasets::{PrepareError, PrepareOptions};
+use datasets::source::Tally;
+use datasets::{Label, PrepareError, PrepareOptions, Reading};
 use observer::output::{count, usage};
 use observer::slots;
 
 use super::gsm8k::{self, Prompting};
 use super::sources::Source;
-use crate::chat::ChatArgs;
+use crate::chat::{ChatArgs, has_learned_chat};
 use crate::model::learned::with_end_tokens;
 use crate::model::source::ModelArgs;
 use crate::model::vocabulary::Vocabulary;
 use crate::peer_files::{held_out_sample, vocabulary};
-use crate::scoring::{GenerationTask, HELD_OUT_SEQUENCES, Questions, Scorer};
+use crate::scoring::{BEYOND_LIMIT, GenerationTask, HELD_OUT_SEQUENCES, Questions, Scorer, Turn};
 
 /// The most tokens in a file of conversations. All of them stay in memory.
 const MAX_FILE_TOKENS: usize = 50_000_000;
@@ -24,7 +25,7 @@ pub const HEADING: &str = "For answers that the model writes";
 
 #[derive(Debug, Default, Args)]
 pub struct ScoringArgs {
-    /// Compare each answer with the expected one by its whole text, by its last number, or as JSON [default: as fits the expected answers].
+    /// Compare each answer with the expected one by its whole text, by its last number, or as JSON [default: as fits each expected answer].
     #[arg(long, value_name = "NAME", value_parser = ["exact", "number", "json"], requires = "tasks", help_heading = HEADING)]
     pub scorer: Option<String>,
     /// Compare the first match of this regular expression, or of its group. An expected answer without a match counts as a whole.
@@ -61,6 +62,7 @@ pub struct Asking<'a> {
     /// The most tokens that the model has learned to read.
     pub context: usize,
     pub chat: &'a ChatArgs,
+    pub label: Option<Label>,
     /// Without one, the expected answers choose the scorer.
     pub scorer: Option<Scorer>,
     pub max_tokens: Option<usize>,
@@ -69,53 +71,66 @@ pub struct Asking<'a> {
 }
 
 pub enum OpenEnded {
-    Scored(GenerationTask),
-    /// Sequences with answers that no scorer fits.
-    Prose(Vec<Vec<u32>>),
+    Scored(Box<GenerationTask>),
+    /// Sequences with answers that no scorer fits, and the rows that they lack.
+    Prose(Vec<Vec<u32>>, Tally),
 }
 
 impl Asking<'_> {
     /// # Errors
     /// The source cannot be read, or has no question to ask (exit code 2).
     pub fn read(&self, name: &str, source: &Source) -> Result<OpenEnded> {
-        let mut sequences = match source {
-            Source::Choices(file) | Source::Conversations(file) => self.conversations(file)?,
-            Source::HeldOut => self.held_out()?,
-            Source::Gsm8k { test, train } => return self.gsm8k(test, train).map(OpenEnded::Scored),
+        let ((mut sequences, rows, mut unread), vocabulary) = match source {
+            Source::Choices(file) | Source::Conversations(file) => {
+                let vocabulary = self.chat.for_conversations(self.vocabulary)?;
+                (self.conversations(file, &vocabulary)?, vocabulary)
+            }
+            Source::HeldOut => (
+                (self.held_out()?, 0, Tally::default()),
+                self.vocabulary.required()?.for_conversations().clone(),
+            ),
+            Source::Gsm8k { test, train } => return self.gsm8k(test, train).map(Box::new).map(OpenEnded::Scored),
         };
-        let questions = Questions::of(
-            &sequences,
-            self.vocabulary.required()?.for_conversations(),
-            self.context,
-        );
-        let found = questions.all.len();
-        if found == 0 {
+        let turn = turn_for(self.scorer.as_ref(), &vocabulary);
+        let turn = if has_learned_chat(self.vocabulary) {
+            turn.without_opening()
+        } else {
+            turn
+        };
+        let mut questions = Questions::of(&sequences, &vocabulary, turn, self.context);
+        if questions.all.is_empty() {
             return Err(usage(format!(
                 "--tasks {name}: no conversation has an answer to ask for; `murmur eval` without --tasks measures the loss"
             )));
         }
         let Some(scorer) = self.scorer.clone().or_else(|| questions.scorer()) else {
-            sequences.truncate(self.limit);
-            return Ok(OpenEnded::Prose(sequences));
+            keep_first(self.limit, &mut sequences, &mut unread);
+            return Ok(OpenEnded::Prose(sequences, unread));
         };
-        let mut task = questions.into_task(scorer, self.context);
-        let (unfit, how) = (task.left_out, task.scorer.in_words());
-        if unfit == found {
-            return Err(usage(format!(
-                "--tasks {name}: no expected answer can be compared {how}; choose another --scorer"
-            )));
-        } else if unfit > 0 {
-            let unfit = count(unfit as u64, "question");
-            tracing::warn!("{name}: left out {unfit} whose expected answer cannot be compared {how}");
+        for _ in questions.all.len() as u64 + questions.left_out.total()..rows {
+            unread.add("rows without a conversation");
         }
-        task.questions.truncate(self.limit);
+        questions.left_out = questions.left_out.and(unread);
+        let mut task = questions.into_task(scorer, self.context);
+        if task.questions.is_empty() {
+            return Err(usage(format!(
+                "--tasks {name}: no expected answer can be compared {}; choose another --scorer",
+                task.scorer.in_words()
+            )));
+        }
+        keep_first(self.limit, &mut task.questions, &mut task.left_out);
         task.max_tokens = self.max_tokens.unwrap_or(task.max_tokens);
-        Ok(OpenEnded::Scored(task))
+        Ok(OpenEnded::Scored(Box::new(task)))
     }
 
-    fn conversations(&self, file: &Path) -> Result<Vec<Vec<u32>>> {
+    /// Returns the sequences of a file, the number of rows that they hold, and the other rows.
+    fn conversations(&self, file: &Path, vocabulary: &datasets::Vocabulary) -> Result<(Vec<Vec<u32>>, u64, Tally)> {
         let options = PrepareOptions {
-            tokenizer: self.chat.for_conversations(self.vocabulary)?,
+            tokenizer: vocabulary.clone(),
+            reading: Reading {
+                label: self.label,
+                ..Reading::default()
+            },
             seq_len: self.context,
             ..PrepareOptions::default()
         };
@@ -132,11 +147,9 @@ impl Asking<'_> {
                 ))),
             }
         });
-        let (_, report) = read.map_err(|error| error.downcast::<PrepareError>().map_or_else(|other| other, usage))?;
-        if !report.skipped.is_empty() {
-            tracing::warn!("{}: not asked: {}", file.display(), report.skipped);
-        }
-        Ok(sequences)
+        let (rows, report) =
+            read.map_err(|error| error.downcast::<PrepareError>().map_or_else(|other| other, usage))?;
+        Ok((sequences, rows, report.skipped))
     }
 
     fn held_out(&self) -> Result<Vec<Vec<u32>>> {
@@ -152,7 +165,7 @@ impl Asking<'_> {
         if self
             .scorer
             .as_ref()
-            .is_some_and(|scorer| !matches!(scorer, Scorer::Gsm8k))
+            .is_some_and(|scorer| scorer.to_string() != gsm8k::NAME)
         {
             return Err(usage(
                 "--tasks gsm8k: this benchmark has its own scorers; leave out --scorer and --pattern",
@@ -167,6 +180,19 @@ impl Asking<'_> {
             limit: self.limit,
         };
         gsm8k::read(test, train, &how)
+    }
+}
+
+fn keep_first<T>(limit: usize, all: &mut Vec<T>, left_out: &mut Tally) {
+    (limit..all.len()).for_each(|_| left_out.add(BEYOND_LIMIT));
+    all.truncate(limit);
+}
+
+/// Returns the turn of a vocabulary's template. The scorers of release 0.5.0 knew none.
+pub fn turn_for(scorer: Option<&Scorer>, vocabulary: &datasets::Vocabulary) -> Turn {
+    match scorer {
+        Some(Scorer::First(_)) => Turn::default(),
+        _ => Turn::of(vocabulary),
     }
 }
 

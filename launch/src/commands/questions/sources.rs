@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use coordinatorless::types::Hash;
-use datasets::Reading;
 use datasets::source::{Document, documents, hub, read_records};
+use datasets::{Label, Reading};
 use observer::folders::create_cache;
 use observer::output::usage;
 
@@ -56,7 +56,15 @@ impl Source {
     /// A pipe can be read only once, so it must have multiple-choice questions.
     fn of_file(file: &Path) -> Self {
         let begins_with_chat = || {
-            let first = documents(file, file, &Reading::default()).next();
+            let first = documents(
+                file,
+                file,
+                &Reading {
+                    label: Some(Label::Class),
+                    ..Reading::default()
+                },
+            )
+            .next();
             matches!(first, Some(Ok(Document::Chat(_))))
         };
         match !is_pipe(file) && !has_choices(file) && begins_with_chat() {

@@ -24,7 +24,7 @@ use crate::trainer_config::trainer_of;
 ///
 /// # Errors
 /// The model is not found, or the adapters do not fit it (exit code 2).
-pub(super) fn open(folder: &Path, dir: &DirArg) -> Result<AnyModel> {
+pub(super) fn open(folder: &Path, dir: &DirArg, tokens: usize) -> Result<AnyModel> {
     let refused = |error: ImportError| usage(format!("--model: {error}"));
     let peft = Peft::open(folder).map_err(refused)?;
     // The peer may have got the model from other peers, and have no way to the Hub.
@@ -36,12 +36,12 @@ pub(super) fn open(folder: &Path, dir: &DirArg) -> Result<AnyModel> {
     let keeper = keeper_of(folder).or(given.filter(starts_from_named));
     let mut any = match (keeper, named_model(&peft), &dir.dir) {
         _ if !has_only_adapters(folder) => match capturing::is_needed(folder, true) {
-            true => AnyModel::captured(folder, Some(peft.lora))?,
+            true => AnyModel::captured(folder, Some(peft.lora), tokens)?,
             false => AnyModel::decoder_at(folder, "--model")?,
         },
         (Some(keeper), ..) => start_of(&keeper)?.found_in(Place::Run(keeper)),
         (None, Some(named), _) => match on_disk(&named, is_model_file, "the model of these adapters")? {
-            path if capturing::is_needed(&path, true) => AnyModel::captured(&path, Some(peft.lora))?,
+            path if capturing::is_needed(&path, true) => AnyModel::captured(&path, Some(peft.lora), tokens)?,
             path => AnyModel::unread_at(&path, "the model of these adapters")?,
         },
         (None, None, Some(dir)) => {

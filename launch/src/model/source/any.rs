@@ -43,6 +43,8 @@ const MODEL_CONFIG: &str = "config.json";
 pub(crate) struct AnyModel {
     pub loaded: LoadedModel,
     graph: Option<Arc<Graph>>,
+    /// The context of a published model that was captured for fewer tokens.
+    published_context: Option<usize>,
     origin: Origin,
     /// The files that hold the parameters, while `loaded.params` is still empty.
     unread: Option<Unread>,
@@ -73,6 +75,7 @@ impl AnyModel {
         Self {
             loaded,
             graph: None,
+            published_context: None,
             unread: None,
             origin,
             places: Vec::new(),
@@ -94,21 +97,45 @@ impl AnyModel {
     }
 
     pub fn unread(args: &ModelArgs) -> Result<Self> {
+        Self::unread_for(args, 0)
+    }
+
+    /// Returns the most tokens that the model can read at once, if necessary after [`Self::reaching`].
+    pub fn longest_context(&self) -> usize {
+        self.published_context.unwrap_or(self.loaded.architecture.context())
+    }
+
+    /// Captures the model of `args` again if its graph reads fewer than `tokens`, and its context is longer.
+    pub fn reaching(self, args: &ModelArgs, tokens: usize) -> Result<Self> {
+        if tokens.min(self.longest_context()) <= self.loaded.architecture.context() {
+            return Ok(self);
+        }
+        drop(self);
+        Self::unread_for(args, tokens)
+    }
+
+    /// A model that must be captured gets a graph for so many tokens.
+    fn unread_for(args: &ModelArgs, tokens: usize) -> Result<Self> {
         match &args.model {
-            Some(path) if path.ends_with(adapters::CONFIG) => super::adapters::open(&with_adapter(path)?, &args.dir),
+            Some(path) if path.ends_with(adapters::CONFIG) => {
+                super::adapters::open(&with_adapter(path)?, &args.dir, tokens)
+            }
             Some(path) if path.ends_with(MODEL_CONFIG) => {
                 let folder = path.parent().filter(|folder| *folder != Path::new(""));
-                Self::without_adapter(&on_disk(folder.unwrap_or(Path::new(".")), is_model_file, "--model")?)
+                Self::without_adapter(
+                    &on_disk(folder.unwrap_or(Path::new(".")), is_model_file, "--model")?,
+                    tokens,
+                )
             }
             Some(path) => match on_disk(path, is_model_file, "--model")? {
-                path if has_only_adapters(&path) => super::adapters::open(&path, &args.dir),
+                path if has_only_adapters(&path) => super::adapters::open(&path, &args.dir, tokens),
                 folder if folder.join(adapters::CONFIG).exists() => Err(usage(format!(
                     "--model: {} has both a model and an adapter, which give different results. Name {} for the adapted model, as transformers loads it, or {} for the model alone",
                     path.display(),
                     path.join(adapters::CONFIG).display(),
                     path.join(MODEL_CONFIG).display()
                 ))),
-                path => Self::without_adapter(&path),
+                path => Self::without_adapter(&path, tokens),
             },
             None => {
                 let dir = slots::find(&args.dir)?;
@@ -118,17 +145,18 @@ impl AnyModel {
     }
 
     /// Opens the model of `--model` at a place on the disk, and captures it if it is not built in.
-    fn without_adapter(path: &Path) -> Result<Self> {
+    fn without_adapter(path: &Path, tokens: usize) -> Result<Self> {
         if !is_captured(path) && capturing::is_needed(path, false) {
-            return Self::captured(path, None);
+            return Self::captured(path, None, tokens);
         }
         Self::unread_at(path, "--model")
     }
 
     /// Captures a published model, with room for adapters of this size.
-    pub(super) fn captured(source: &Path, lora: Option<LoraConfig>) -> Result<Self> {
-        let folder = capturing::captured(source, Shape::for_reading(source, lora), false);
+    pub(super) fn captured(source: &Path, lora: Option<LoraConfig>, tokens: usize) -> Result<Self> {
+        let folder = capturing::captured(source, Shape::for_reading(source, lora, tokens), false);
         let mut model = Self::of_path(&folder.map_err(|error| usage(format!("--model: {error}")))?, "--model")?;
+        model.published_context = capturing::longest_context(source);
         model.places = vec![Place::Path(source.to_owned())];
         Ok(model)
     }

@@ -15,7 +15,7 @@ use super::turns::Turns;
 use crate::device::fault::{Fault, catch};
 use crate::peer::context::RunContext;
 use crate::peer::resources::placed::Placed;
-use crate::scoring::{GenerationTask, HELD_OUT_SEQUENCES, Questions};
+use crate::scoring::{GenerationTask, HELD_OUT_SEQUENCES, Questions, Turn};
 
 const TIME_SHARE: f64 = 0.05;
 /// The sample has so many questions that two scorings take [`TIME_SHARE`] of the work of one of so many members.
@@ -112,7 +112,8 @@ impl TaskScorer {
 fn sample(context: &RunContext, deadline: Instant) -> Result<Option<GenerationTask>> {
     let sequences = context.text.held_out(HELD_OUT_SEQUENCES, deadline)?;
     let seq_len = context.training.seq_len;
-    let questions = Questions::of(&sequences, context.vocabulary.for_conversations(), seq_len);
+    let vocabulary = context.vocabulary.for_conversations();
+    let questions = Questions::of(&sequences, vocabulary, Turn::of(vocabulary).without_opening(), seq_len);
     let short = questions
         .lengths
         .iter()
