@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::path::Path;
 
 use anyhow::{Result, anyhow, bail};
-use datasets::source::{decoded, open_text, read_records};
+use datasets::source::{SourceError, decoded, open_text, read_records};
 use observer::output::usage;
 use serde::de::IgnoredAny;
 use serde_json::Value;
@@ -87,8 +87,7 @@ fn lines(file: &Path, may_be_json: bool) -> Result<Vec<Line>> {
         // A pipe can be read only once.
         let mut copy = tempfile::NamedTempFile::with_suffix(".jsonl")?;
         copy.write_all(text.as_bytes())?;
-        let path = format!("{}: ", copy.path().display());
-        return records(copy.path()).map_err(|why| anyhow!(why.to_string().replace(&path, "")));
+        return records(copy.path());
     }
     let all = (1..).zip(text.lines().flat_map(|line| line.split('\r')));
     let line = |(number, text): (usize, &str)| Line {
@@ -105,8 +104,13 @@ fn records(file: &Path) -> Result<Vec<Line>> {
         false => Err("expected a column `prompt`, or a .txt file with one prompt a line".to_owned()),
     };
     let (mut found, mut bytes) = (Vec::new(), 0);
-    for record in read_records(file, is_header, |_| true)? {
-        let (place, record) = record?;
+    // The caller names the file, and a copy has a name that the user does not know.
+    let unnamed = |error: SourceError| match error {
+        SourceError::Record { place, fault, .. } => anyhow!("{place}: {fault}"),
+        other => other.into(),
+    };
+    for record in read_records(file, is_header, |_| true).map_err(unnamed)? {
+        let (place, record) = record.map_err(unnamed)?;
         let (text, system) = prompt_in(record).map_err(|why| anyhow!("{place}: {why}"))?;
         bytes += size_of::<Line>() + text.len() + system.as_ref().map_or(0, String::len);
         if bytes > MAX_BYTES {
