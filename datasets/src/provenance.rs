@@ -46,6 +46,7 @@ pub struct Provenance {
     pub files: Vec<SourceEntry>,
     /// The system message of all conversations, which is empty if they share none. Absent without conversations, if some have
     /// tools or came written already, and in data sets of release 0.5.0 or earlier.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub system: Option<String>,
 }
 

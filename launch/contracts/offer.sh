@@ -36,32 +36,30 @@ check_kind open "the sole validator" yes --open --set verification.audit_permill
 echo "only an open run's ticket is published unasked, and no offer trusts one key unasked"
 
 refuses "it has stopped" calls friends --trust-one-key
-calls friends --trust-one-key --since 0 >/dev/null || fail "an offer with --since needs a running peer"
-"$program" join --dir "$place/friends" "${LOCAL[@]}" >"$place/friends.log" 2>&1 9>&- &
-"$program" wait --dir "$place/friends" --until healthy --timeout 120
+refuses "it has stopped" calls friends --trust-one-key --since 99999
 echo "an offer from now on needs a peer that follows the run"
 
-refuses "takes only a ticket" calls friends --trust-one-key --ticket "$place/ticket.txt"
-refuses "needs a ticket" calls friends --trust-one-key --publish-address
+refuses "takes only a ticket" calls friends --since 0 --trust-one-key --ticket "$place/ticket.txt"
+refuses "needs a ticket" calls friends --since 0 --trust-one-key --publish-address
 # The printed approval would give any address the right to take the money.
-refuses "is no contract" "$program" offer --offers "$sponsor" "${terms[@]:2}" --amount 50 --trust-one-key --dir "$place/friends"
+refuses "is no contract" "$program" offer --offers "$sponsor" "${terms[@]:2}" --amount 50 --since 0 --trust-one-key --dir "$place/friends"
 
-budget=("$program" offer --offers "$offers" --token "$coin" --sponsor "$sponsor" --trust-one-key --dir "$place/friends" --budget)
+budget=("$program" offer --offers "$offers" --token "$coin" --sponsor "$sponsor" --since 0 --trust-one-key --dir "$place/friends" --budget)
 refuses "write 1500 or 1.5000" "${budget[@]}" 1.500
 refuses "only 6 digits" "${budget[@]}" 0.0000001
 refuses "cannot be used with" "${budget[@]}" 50 --price 1
 refuses "has heard of no offer" "$program" payout check --dir "$place/friends"
 
-troubled "$place/friends" "$sponsor" offer "${terms[@]}" --amount 50 --trust-one-key
+troubled "$place/friends" "$sponsor" offer "${terms[@]}" --amount 50 --since 0 --trust-one-key
 
-offer 1 50 --dir "$place/friends"
-refuses "with --again" offer 1 50 --dir "$place/friends"
+offer 1 50 --since 0 --dir "$place/friends"
+refuses "with --again" offer 1 50 --since 0 --dir "$place/friends"
 # The command was interrupted after its transaction, and the user types another amount.
 sed -i 's/"contract": .*/"contract": null/' "$place"/friends/offers/*.json
-refuses "did not finish" offer 1 51 --dir "$place/friends"
-offer 1 50 --dir "$place/friends"
+refuses "did not finish" offer 1 51 --since 0 --dir "$place/friends"
+offer 1 50 --since 0 --dir "$place/friends"
 [[ "$("$cast" nonce "$offers")" == 2 ]] || fail "a repeated command has offered the money twice"
-offer 1 50 --again --no-announce --dir "$place/friends"
+offer 1 50 --since 0 --again --no-announce --dir "$place/friends"
 [[ "$(balance "$(created "$offers" 2)")" == 50 ]] || fail "--again has made no further offer"
 echo "the same offer is made twice only with --again"
 

@@ -1,5 +1,7 @@
 //! Asks a model as it was trained: with its chat template and its system message.
 
+mod turn;
+
 use anyhow::Result;
 use clap::Args;
 use datasets::chat::ChatTemplate;
@@ -8,8 +10,8 @@ use datasets::{NO_LOSS, conversations, token_id};
 use observer::output::usage;
 use serde_json::{Value, json};
 
+pub use self::turn::Turn;
 use crate::model::vocabulary::{CHAT_KEY, GENERATION, Vocabulary, generation};
-use crate::scoring::Turn;
 
 /// The key with the system message that the chat template adds to a conversation without one.
 const SYSTEM_KEY: &str = "murmur_system";

@@ -9,7 +9,6 @@ mod latex;
 mod number;
 mod patterns;
 mod scorer;
-mod turn;
 
 use std::collections::BTreeSet;
 
@@ -20,7 +19,7 @@ use trainer::generate::{GenerateOptions, Prompt, generate_all};
 use trainer::model::Model;
 
 pub use self::scorer::Scorer;
-pub use self::turn::Turn;
+use crate::chat::Turn;
 
 /// The most held-out sequences of a run that give questions.
 pub const HELD_OUT_SEQUENCES: u64 = 200;

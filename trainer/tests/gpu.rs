@@ -313,8 +313,8 @@ fn adapters_on_a_gpu_multiply_only_what_learned_tokens_need_and_get_the_gradient
         batch_sequences: 2,
         ..training(OptimizerKind::AdamW, Precision::Fp32, LONGER)
     };
-    // Each sequence has a question, an answer of 20 tokens, and padding. The pass reads 49 of its 128 positions, and
-    // autograd on a GPU reads 64.
+    // Each sequence has a question, an answer of 20 tokens, and padding. The model needs 49 of its 128 positions, which
+    // a GPU rounds up to 64.
     let (mut batch, learned) = (batch(0, 2, LONGER.dim), 2 * 20);
     for (position, token) in batch.iter_mut().flat_map(|sequence| sequence.iter_mut().enumerate()) {
         *token |= if (30..50).contains(&position) { 0 } else { NO_LOSS };
@@ -341,7 +341,7 @@ fn adapters_on_a_gpu_multiply_only_what_learned_tokens_need_and_get_the_gradient
     // The last block is never recomputed, and its feed-forward layer gets only the learned rows. Recomputing ends before `down`.
     let own = |forward| {
         let block = attention(forward) + feed(forward) - (forward - 1) * (dim * ffn + lora.rank * (dim + ffn));
-        2 * 49 * (2 * block + attention(1) + dim * SUMS_PER_TOKEN) + learned * feed(1)
+        2 * 64 * (2 * block + attention(1) + dim * SUMS_PER_TOKEN) + learned * feed(1)
     };
     for (placement, in_blocks) in [
         (gpu.into(), own(1)),

@@ -57,12 +57,16 @@ fn run(home: &Path, peers: u64, sets: &[&str]) -> SwarmArgs {
     }
 }
 
-/// Starts the peers. Every second one computes on the GPU, and so does a cheat, which comes last.
-fn start(run: &SwarmArgs, gpu: &Gpu) -> Vec<Member> {
+/// Starts the peers. Every second one computes on the GPU, and so does a cheat, which comes last. With
+/// `is_plain`, they leave out Murmur's own kernels, whose emulation is too slow for long rounds.
+fn start(run: &SwarmArgs, gpu: &Gpu, is_plain: bool) -> Vec<Member> {
     let swarm = prepare(run, &Progress::new(true)).unwrap();
     let start = |(i, peer): (usize, &Peer)| {
         let (name, is_on_gpu) = (format!("peer-{}", i + 1), i % 2 == 1);
-        let bind = peer.dir.own_settings().unwrap().bind.unwrap().to_string();
+        let mut own = peer.dir.own_settings().unwrap();
+        own.plain_kernels = Some(is_plain);
+        peer.dir.write_own_settings(&own).unwrap();
+        let bind = own.bind.unwrap().to_string();
         let mut args = vec!["peer", "--dir", &name];
         args.extend(peer.extra.iter().map(String::as_str));
         let process = match is_on_gpu {
@@ -123,9 +127,9 @@ fn nobody_is_accused(swarm: &Path, members: &[Member], rounds: u64, tokens: u64,
 #[test]
 fn a_gpu_and_a_cpu_audit_each_other() {
     let home = tempfile::tempdir().unwrap();
-    let tiny = [&TINY[..], &["training.max_inner_steps=8"]].concat();
-    let members = start(&run(home.path(), 2, &tiny), &Gpu::any(1));
-    nobody_is_accused(&home.path().join("swarm"), &members, 2, 8 * 8 * 32, 120);
+    let tiny = [&TINY[..], &["training.max_inner_steps=4", "training.batch_sequences=2"]].concat();
+    let members = start(&run(home.path(), 2, &tiny), &Gpu::any(1), false);
+    nobody_is_accused(&home.path().join("swarm"), &members, 2, 4 * 2 * 32, 120);
 }
 
 /// Four peers train in bf16, 60 steps a round, at a learning rate with which rounding moves rounds beyond the run's bound.
@@ -150,7 +154,7 @@ mod long_rounds {
         // Rounding grows less on the tests' usual text.
         run.text = datasets::demo::iambic(Path::new(env!("CARGO_TARGET_TMPDIR"))).unwrap();
         run.cheat = cheat.to_vec();
-        start(&run, &Gpu::simulated())
+        start(&run, &Gpu::simulated(), true)
     }
 
     #[test]

@@ -239,28 +239,35 @@ fn a_fine_tuning_keeps_its_best_model_and_names_it_beside_a_worse_one() {
     assert!(loss("best") < loss("last"));
 }
 
-/// No round is played after the founder's fiftieth, so the returning peer writes no snapshot of its own.
+/// No peer trains after the founder has left, so the returning peer writes no snapshot of its own.
 #[test]
 fn a_peer_that_has_returned_starts_from_its_own_folder_and_serves_its_model() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     run_file(home, "tiny", "\nmax_inner_steps = 1\n[storage]\nsnapshot_rounds = 8\n");
-    let ticket = |name| String::from_utf8(murmur(home, &["ticket", "--dir", name]).stdout).unwrap();
-    let trains_until = |args: &[&str]| assert_eq!(ends_within(&mut up(home, "a", args).0, 300), Some(0));
-    let serves = |name: &str, words: &[&str], round: &str| {
+    let serves = |name: &str, inviter: Option<&str>, round: u64| {
+        let ticket = inviter.map(|name| String::from_utf8(murmur(home, &["ticket", "--dir", name]).stdout).unwrap());
         let _ = fs::remove_file(home.join(name).join("status.json"));
-        let peer = up(home, name, &[&["join", "--no-training"], words].concat());
-        wait(home, name, &[round]);
+        let words = ["join", "--no-training"]
+            .into_iter()
+            .chain(ticket.as_deref().map(str::trim));
+        let peer = up(home, name, &Vec::from_iter(words));
+        wait(home, name, &[&format!("round>={round}")]);
         peer
     };
-    trains_until(&["new", "run.toml", "--rounds=2"]);
-    let founder = serves("a", &[], "round>=2");
-    drop(serves("b", &[ticket("a").trim()], "round>=2"));
-    drop(founder);
-    trains_until(&["join", "--no-training=false", "--rounds=50"]);
-    let founder = serves("a", &[], "round>=50");
-    leave(home, "b", serves("b", &[ticket("a").trim()], "round>=50"));
-    drop(founder);
-    let _returned = serves("b", &[], "round>=50");
-    let _newcomer = serves("c", &[ticket("b").trim()], "round>=50");
+    let round = |name| {
+        json(&murmur(home, &["status", "--dir", name, "--json"]))["round"]
+            .as_u64()
+            .unwrap()
+    };
+    let founder = up(home, "a", &["new", "run.toml"]);
+    wait(home, "a", &["round>=1"]);
+    leave(home, "b", serves("b", Some("a"), 1));
+    let server = serves("server", Some("a"), round("b") + 40);
+    leave(home, "a", founder);
+    let last = round("server");
+    leave(home, "b", serves("b", Some("server"), last));
+    drop(server);
+    let _returned = serves("b", None, last);
+    let _newcomer = serves("c", Some("b"), last);
 }

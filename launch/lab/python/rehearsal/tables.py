@@ -33,7 +33,8 @@ FIXED_SETTINGS = {
     "The story decides it.": """training.lora training.lora. training.scale.slices_from verification.audit_permille
         membership.regroup_minority_factor membership.finality_rounds training.optimizer.kind
         open validators stewards steward_wait_secs barred""",
-    "The rehearsal brings its own short text, and has no internet.": "name text tokenizer held_out_permille mirrors",
+    "The rehearsal brings its own short text, and has no internet.": """name text tokenizer held_out_permille mirrors
+        label accept_untrained_end""",
     "The miniature of a public run sets it.": "training.scale.slice_k training.scale.sum_k",
     "Only `plan` reads it.": "stream_block_bytes",
     "It decides the CPU time, and whether audits take samples.": "model. verification.verdict_rounds",

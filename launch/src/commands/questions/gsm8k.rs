@@ -9,9 +9,9 @@ use rand_mt::Mt;
 
 use super::layout;
 use super::plain::{self, Record};
-use crate::chat::Chat;
+use crate::chat::{Chat, Turn};
 use crate::model::vocabulary::Vocabulary;
-use crate::scoring::{BEYOND_LIMIT, GenerationTask, Question, Scorer, Turn};
+use crate::scoring::{BEYOND_LIMIT, GenerationTask, Question, Scorer};
 
 pub const NAME: &str = "gsm8k";
 /// The test split and the training split on the Hub.

@@ -12,12 +12,12 @@ use observer::slots;
 
 use super::gsm8k::{self, Prompting};
 use super::sources::Source;
-use crate::chat::{ChatArgs, has_learned_chat};
+use crate::chat::{ChatArgs, Turn, has_learned_chat};
 use crate::model::learned::with_end_tokens;
 use crate::model::source::ModelArgs;
 use crate::model::vocabulary::Vocabulary;
 use crate::peer_files::{held_out_sample, vocabulary};
-use crate::scoring::{BEYOND_LIMIT, GenerationTask, HELD_OUT_SEQUENCES, Questions, Scorer, Turn};
+use crate::scoring::{BEYOND_LIMIT, GenerationTask, HELD_OUT_SEQUENCES, Questions, Scorer};
 
 /// The most tokens in a file of conversations. All of them stay in memory.
 const MAX_FILE_TOKENS: usize = 50_000_000;

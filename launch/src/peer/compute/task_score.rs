@@ -12,10 +12,11 @@ use observer::output::describe;
 use trainer::model::Model;
 
 use super::turns::Turns;
+use crate::chat::Turn;
 use crate::device::fault::{Fault, catch};
 use crate::peer::context::RunContext;
 use crate::peer::resources::placed::Placed;
-use crate::scoring::{GenerationTask, HELD_OUT_SEQUENCES, Questions, Turn};
+use crate::scoring::{GenerationTask, HELD_OUT_SEQUENCES, Questions};
 
 const TIME_SHARE: f64 = 0.05;
 /// The sample has so many questions that two scorings take [`TIME_SHARE`] of the work of one of so many members.

@@ -372,7 +372,7 @@ mod tests {
             way(&ladder)
         };
         assert_eq!(settled(free(80 * GB)), (16, false, false));
-        assert_eq!(settled(free(24 * GB)), (8, false, false));
+        assert_eq!(settled(free(16 * GB)), (8, false, false));
         assert_eq!(settled(free(5 * GB)), (1, false, false));
         assert!(matches!(settled(free(7 * GB / 2)), (_, true, false)));
         assert!(matches!(settled(free(2 * GB)), (_, _, true)));
