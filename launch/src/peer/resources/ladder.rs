@@ -373,7 +373,7 @@ mod tests {
         };
         assert_eq!(settled(free(80 * GB)), (16, false, false));
         assert_eq!(settled(free(16 * GB)), (8, false, false));
-        assert_eq!(settled(free(5 * GB)), (1, false, false));
+        assert_eq!(settled(free(9 * GB / 2)), (1, false, false));
         assert!(matches!(settled(free(7 * GB / 2)), (_, true, false)));
         assert!(matches!(settled(free(2 * GB)), (_, _, true)));
         let short_of_both = Room { gpu: 2 * GB, host: GB };
