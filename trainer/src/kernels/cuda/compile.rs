@@ -34,11 +34,20 @@ macro_rules! call {
     };
 }
 
-/// Compiles the kernels with the NVRTC on which libtorch's CUDA part depends.
+/// Compiles the kernels with libtorch's NVRTC. Its CUDA part depends on that in some builds, and loads it late in others.
 pub(super) fn compile_with_libtorch(kind: Kind, capability: (u32, u32)) -> Result<Vec<u8>, String> {
-    // SAFETY: the library is loaded already, since there is a GPU.
-    let libtorch = unsafe { Library::new("libtorch_cuda.so") }.map_err(|error| error.to_string())?;
-    compile(&libtorch, kind, capability)
+    // SAFETY: both are parts of libtorch, which loads them itself. The symbol is not used.
+    let with_nvrtc = |name: &str| unsafe {
+        let library = Library::new(name).ok()?;
+        library
+            .get::<*const c_void>("nvrtcCreateProgram")
+            .is_ok()
+            .then_some(library)
+    };
+    let library = ["libtorch_cuda.so", "libcaffe2_nvrtc.so"]
+        .into_iter()
+        .find_map(with_nvrtc);
+    compile(&library.ok_or("this libtorch has no compiler NVRTC")?, kind, capability)
 }
 
 /// Returns the machine code of all kernels in one working precision, for a card of this compute capability. `nvrtc` is NVRTC,
