@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::message::{Conversation, role, texts};
 
-/// What is known of the system messages of some documents.
+/// The system message that some documents share, as far as it is known.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum SharedSystem {
     /// They have no conversation.

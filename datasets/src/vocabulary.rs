@@ -336,7 +336,7 @@ impl Vocabulary {
     }
 
     /// Returns whether both vocabularies prepare every text and conversation alike, however their files are written.
-    /// What a run adds to a template does not count, so a run's model still fits the data on which it was trained.
+    /// A run's additions to a template do not count, so a run's model still fits the data on which it was trained.
     pub fn encodes_like(&self, other: &Self) -> bool {
         let essence = |one: &Self| {
             let (tokenizer, beside) = (one.0.encoder.settings()?, beside(one.files()).ok()?);

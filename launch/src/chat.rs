@@ -96,22 +96,17 @@ impl Chat {
         })
     }
 
-    /// Returns the tokens of a question, up to where its answer begins.
-    pub fn question(&self, question: &str) -> Result<Vec<u32>> {
-        let text = self.template.render(&[message("user", question)], true);
-        self.encode(&text.map_err(usage)?)
-    }
-
-    /// Does the same as [`Self::question`] for a question with a system message of its own.
-    pub fn question_after(&self, system: &str, question: &str) -> Result<Vec<u32>> {
-        let render = |system| {
-            let messages = [message("system", system), message("user", question)];
+    /// Returns the tokens of a question, up to where its answer begins. `system` replaces the usual system message.
+    pub fn question(&self, system: Option<&str>, question: &str) -> Result<Vec<u32>> {
+        let render = |system: Option<&str>| {
+            let first = system.map(|system| message("system", system));
+            let messages = Vec::from_iter(first.into_iter().chain([message("user", question)]));
             self.template.render(&messages, true).map_err(usage)
         };
-        match render(MARKS[0])?.contains(MARKS[0]) {
-            true => self.encode(&render(system)?),
-            false => Err(usage(NO_SYSTEM)),
+        if system.is_some() && !render(Some(MARKS[0]))?.contains(MARKS[0]) {
+            return Err(usage(NO_SYSTEM));
         }
+        self.encode(&render(system)?)
     }
 
     /// Returns the tokens of a question and its answer, as training writes them, and the tokens before that answer.
@@ -200,7 +195,7 @@ pub fn end_of_answer(vocabulary: &datasets::Vocabulary) -> Option<u32> {
 }
 
 /// Returns the vocabulary in which the end of a turn also ends a generated text, unless it does so already.
-pub fn ending_turns(vocabulary: &datasets::Vocabulary) -> Result<Option<datasets::Vocabulary>> {
+pub fn with_end_of_turn(vocabulary: &datasets::Vocabulary) -> Result<Option<datasets::Vocabulary>> {
     let Some(end) = end_of_answer(vocabulary).filter(|end| !vocabulary.ends().contains(end)) else {
         return Ok(None);
     };
@@ -212,8 +207,8 @@ pub fn ending_turns(vocabulary: &datasets::Vocabulary) -> Result<Option<datasets
     ))
 }
 
-/// Some templates add words when they ask that they leave out of a written conversation, such as an empty block of thoughts.
-/// If no answer in `sequences` follows these words, returns the vocabulary with a template that asks without them.
+/// Returns the vocabulary with a template that asks as `sequences` are written, unless it does so already. Some templates add
+/// words only when they ask, such as an empty block of thoughts. The new one leaves them out if no answer follows them.
 ///
 /// # Errors
 /// The changed template does not ask as the conversations are written (exit code 2).

@@ -65,7 +65,7 @@ impl Questions {
                 left_out.add("conversations whose last answer has no end token");
                 continue;
             };
-            let expected = turn.without_thoughts(vocabulary, &prompt, &vocabulary.decode(&answer[..end]));
+            let expected = turn.answer_in(vocabulary, &prompt, &vocabulary.decode(&answer[..end]));
             let prompt = turn.asking(vocabulary, prompt);
             if expected.is_empty() {
                 left_out.add("conversations with an empty answer");
@@ -184,7 +184,7 @@ impl GenerationTask {
         let end = tokens.iter().position(|token| self.ends.contains(token));
         let mut text = vocabulary.decode(&tokens[..end.unwrap_or(tokens.len())]);
         text.truncate(first_stop(&text, self.scorer.stops()).unwrap_or(text.len()));
-        let text = self.turn.without_thoughts(vocabulary, &question.prompt, &text);
+        let text = self.turn.answer_in(vocabulary, &question.prompt, &text);
         Answer {
             is_cut: !self.has_ended(vocabulary, &tokens),
             is_right: self.scorer.is_right(&text, &question.expected),

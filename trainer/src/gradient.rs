@@ -81,7 +81,7 @@ impl Loss {
     }
 }
 
-/// What the host needs to know of a step.
+/// The figures of a step that the host needs.
 pub(crate) struct Figures {
     /// The mean loss in nats per token.
     pub loss: f64,

@@ -81,7 +81,7 @@ pub struct Reading {
     pub label: Option<Label>,
 }
 
-/// What the field `label` beside a conversation means.
+/// The meaning of the field `label` beside a conversation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Label {

@@ -42,12 +42,12 @@ impl Turn {
         }
     }
 
-    /// Splits a conversation into the tokens before its last learned answer, and that answer. What is learned of its header
-    /// belongs to the first part.
+    /// Splits a conversation into the tokens before its last learned answer, and that answer. The answer's header belongs
+    /// to the first part, even if it is learned.
     pub fn last_answer<'a>(&self, vocabulary: &Vocabulary, conversation: &'a [u32]) -> Option<(Vec<u32>, &'a [u32])> {
         let end = conversation.iter().rposition(|token| token & NO_LOSS == 0)? + 1;
         let learned = conversation[..end].iter().rposition(|token| token & NO_LOSS != 0)? + 1;
-        // Of plain text, only the first token is not learned.
+        // Plain text is learned from its second token on.
         let ids = (learned > 1).then(|| Vec::from_iter(conversation[..end].iter().copied().map(token_id)))?;
         let mut starts =
             (learned..end).take_while(|start| vocabulary.decode(&ids[learned..*start]).len() <= self.header.len());
@@ -74,28 +74,27 @@ impl Turn {
         prompt
     }
 
-    /// Returns the text after the model's thoughts, which is empty while they go on, and without the template's words.
-    pub fn without_thoughts(&self, vocabulary: &Vocabulary, prompt: &[u32], text: &str) -> String {
+    /// Returns the answer in a text that follows `prompt`: the part after the thoughts, without the template's words. The answer
+    /// is empty while the thoughts go on.
+    pub fn answer_in(&self, vocabulary: &Vocabulary, prompt: &[u32], text: &str) -> String {
+        let (before, [lead, ending]) = (end_of(vocabulary, prompt), &self.frame);
         let own = self.thoughts.iter().map(|marks| marks.each_ref().map(String::as_str));
-        let before = end_of(vocabulary, prompt);
-        let without = |text: &str, [opens, closes]: [&str; 2]| match text.rsplit_once(closes) {
-            Some((_, answer)) => answer.trim().to_owned(),
-            None if text.contains(opens) || before.trim_end().ends_with(opens) => String::new(),
-            None => text.trim().to_owned(),
-        };
         let all = own.filter(|marks| *marks != THINK).chain([THINK]);
-        let (text, [lead, ending]) = (
-            all.fold(text.to_owned(), |text, marks| without(&text, marks)),
-            &self.frame,
-        );
-        let text = text.strip_prefix(lead).unwrap_or(&text);
+        let text = all.fold(text, |text, marks| after_thoughts(&before, text, marks));
+        let text = text.strip_prefix(lead).unwrap_or(text);
         // An end token may have cut the ending after any of its markers.
         let mut endings = ending.rmatch_indices(['>', ']']).map(|(at, _)| &ending[..=at]);
-        endings
-            .find_map(|ending| text.strip_suffix(ending))
-            .unwrap_or(text)
-            .trim()
-            .to_owned()
+        let bare = endings.find_map(|ending| text.strip_suffix(ending));
+        bare.unwrap_or(text).trim().to_owned()
+    }
+}
+
+/// Returns the text after the thoughts between two marks. The text `before` it may have opened them.
+fn after_thoughts<'a>(before: &str, text: &'a str, [opens, closes]: [&str; 2]) -> &'a str {
+    match text.rsplit_once(closes) {
+        Some((_, answer)) => answer.trim(),
+        None if text.contains(opens) || before.trim_end().ends_with(opens) => "",
+        None => text.trim(),
     }
 }
 
@@ -126,7 +125,7 @@ mod tests {
             ("<c>thought red", ""),
             ("<think>a</think>b<end>", "b"),
         ] {
-            assert_eq!(turn.without_thoughts(&vocabulary, &[], text), answer);
+            assert_eq!(turn.answer_in(&vocabulary, &[], text), answer);
         }
     }
 

@@ -56,7 +56,7 @@ pub enum DataCommand {
         /// Field or column that has the text, in JSON and tables. QUESTION,ANSWER names the two of a conversation. Default: text, content, or a conversation.
         #[arg(long, value_name = "NAME")]
         column: Option<String>,
-        /// What a number in the field `label` beside a conversation means: class uses every row, and verdict leaves out those with 0.
+        /// The meaning of a number in a conversation's field `label`: class uses every row, and verdict leaves out those with 0.
         #[arg(long, value_name = "class|verdict")]
         label: Option<datasets::Label>,
         /// Text between two documents in one file; \n is a line break. Empty: each file is one document.

@@ -21,7 +21,7 @@ use trainer::model::Model;
 
 use self::prompts::Line;
 use super::audit::proof;
-use crate::chat::{Chat, ChatArgs, ending_turns};
+use crate::chat::{Chat, ChatArgs, with_end_of_turn};
 use crate::device::fault::catch;
 use crate::device::{ComputeArgs, device_for_generating};
 use crate::model::source::{AnyModel, ModelArgs};
@@ -109,7 +109,7 @@ impl Format<'_> {
             None => any.reaching(&args.source, length)?.within_learned_context(),
         };
         if self.chat.is_some()
-            && let Some(vocabulary) = ending_turns(any.loaded.vocabulary.required()?)?
+            && let Some(vocabulary) = with_end_of_turn(any.loaded.vocabulary.required()?)?
         {
             any.loaded.vocabulary = Vocabulary::Known(vocabulary);
         }
@@ -138,7 +138,7 @@ impl Format<'_> {
     /// Returns the tokens of a prompt, or those of `--ids` without one.
     fn tokens(&self, vocabulary: &Vocabulary, prompt: Option<&str>) -> Result<Vec<u32>> {
         match self.chat.as_ref().zip(prompt) {
-            Some((chat, question)) => chat.question(question),
+            Some((chat, question)) => chat.question(None, question),
             None => tokens_of(vocabulary, prompt, &self.args.ids),
         }
     }
@@ -242,7 +242,7 @@ fn generate_many(args: &GenerateArgs, lines: &[Line], device: Device, can_repeat
     let mut prompts = Vec::new();
     for line in lines {
         let tokens = match (&line.system, &format.chat) {
-            (Some(system), Some(chat)) => chat.question_after(system, &line.text),
+            (Some(system), Some(chat)) => chat.question(Some(system), &line.text),
             (Some(_), None) => Err(usage("a system message needs the chat template; add --chat")),
             (None, _) => format.tokens(&any.loaded.vocabulary, Some(&line.text)),
         };

@@ -59,7 +59,7 @@ pub struct InitArgs {
     /// Field of each row or JSON object that has the text, if it has no usual name. QUESTION,ANSWER names the two fields of a conversation.
     #[arg(long, value_name = "NAME")]
     column: Option<String>,
-    /// What a number in the field `label` beside a conversation means: class uses every row, and verdict leaves out those with 0.
+    /// The meaning of a number in a conversation's field `label`: class uses every row, and verdict leaves out those with 0.
     #[arg(long, value_name = "class|verdict")]
     label: Option<datasets::Label>,
     /// Let this computer run the Python code in the model's repository, if transformers lacks the model. Members never run it.

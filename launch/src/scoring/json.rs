@@ -13,7 +13,7 @@ use super::patterns::regex;
 static SCALAR: LazyLock<Regex> = LazyLock::new(|| regex(r#""((?:[^"\\]|\\.)*)"|-?[0-9][-+.0-9eE]*"#));
 /// A bracket that begins JSON, and not a remark.
 static BEGINS: LazyLock<Regex> = LazyLock::new(|| regex(r#"^(?:\{\s*"|\[\s*[-"{\[0-9])"#));
-/// What may stand between the values of a text that is only JSON.
+/// The characters that may stand between the values of a text that is only JSON.
 static FRAME: LazyLock<Regex> = LazyLock::new(|| regex(r"^(?:\s|,|```(?i:jsonl?)?)*$"));
 
 /// The objects and lists of a text.

@@ -43,7 +43,7 @@ static UNIT: LazyLock<Regex> = LazyLock::new(|| {
 });
 /// The words with which a solution declares its result.
 static DECLARES: LazyLock<Regex> = LazyLock::new(|| regex(r"####|\b(?i:answer|result)(?: is:?|:)"));
-/// What may stand before and behind a number that is a text's only content.
+/// The markup that may stand before and behind a number that is a text's only content.
 static FRAME: LazyLock<[Regex; 2]> =
     LazyLock::new(|| [r"^(?:[\s$*]|\\[(\[])*$", r"^(?:[\s$*%.]|\\[)\]])*$"].map(regex));
 /// Digits with which a code or a list is written: a leading zero, or a space between two digits.

@@ -6,7 +6,7 @@ use crate::config::{LoraConfig, ModelConfig};
 use crate::cpu::passes::Heads;
 use crate::kernels::{AttentionShape, Memory};
 
-/// What a pass computes, which decides its memory.
+/// The shapes and settings of a pass, which decide its memory.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub config: ModelConfig,

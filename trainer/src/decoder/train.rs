@@ -65,7 +65,7 @@ pub(crate) struct Batch<'a> {
     pub(crate) first: bool,
 }
 
-/// What a batch gives besides the gradient of the parameters.
+/// The results of a batch, besides the gradient of the parameters.
 pub(crate) struct Trained {
     /// The cross-entropy of each learned token, in nats.
     pub losses: Tensor,

@@ -35,7 +35,7 @@ pub(super) fn draw_all(
         let lowered = seen.f_div_scalar(penalty)?.f_minimum(&seen.f_mul_scalar(penalty)?)?;
         let _ = scores.f_put_(&places, &lowered, false)?;
     }
-    // The largest logit is NaN if any is. Of equal ones, it is the first.
+    // The largest logit is NaN if any is. The first of equal ones wins.
     let (top, likeliest) = scores.f_max_dim(1, true)?;
     let tokens = match options.temperature == 0.0 {
         true => likeliest,

@@ -213,7 +213,7 @@ fn of_inference(args: &ProofArgs, device: Device, inference: &Inference, loaded:
         // Unless an option says otherwise, the text may also have been a question.
         let may_be_plain = args.chat.chat != Some(true) && args.chat.system.is_none();
         let chat = args.chat.chat_or(true, &loaded.vocabulary);
-        let question = match chat.and_then(|chat| chat.map(|chat| chat.question(asked)).transpose()) {
+        let question = match chat.and_then(|chat| chat.map(|chat| chat.question(None, asked)).transpose()) {
             Err(_) if may_be_plain => None,
             question => question?,
         };

@@ -33,7 +33,7 @@ pub struct EvalArgs {
     /// The benchmarks hellaswag, arc_easy, arc_challenge, piqa, winogrande, openbookqa, boolq, sciq and mmlu have choices. A file with choices has one JSON object a line, {"question": …, "choices": […], "answer": 0 or "A"}, or a table with the columns question, A, B, … and answer.
     #[arg(long, value_name = "NAME|FILE,…", conflicts_with_all = ["text", "file", "ids"])]
     pub tasks: Option<PathBuf>,
-    /// What a number in the field `label` beside a conversation means: class uses every row, and verdict leaves out those with 0.
+    /// The meaning of a number in a conversation's field `label`: class uses every row, and verdict leaves out those with 0.
     #[arg(long, value_name = "class|verdict")]
     pub label: Option<datasets::Label>,
     #[command(flatten)]

@@ -56,7 +56,7 @@ pub fn read(test: &Path, train: &Path, how: &Prompting<'_>) -> Result<Generation
         }
         text += &format!("Question: {question}\nAnswer:");
         let mut prompt = match how.chat {
-            Some(chat) => chat.question(&text)?,
+            Some(chat) => chat.question(None, &text)?,
             None => how.vocabulary.encode(&text)?,
         };
         shortened += usize::from(prompt.len() > room);

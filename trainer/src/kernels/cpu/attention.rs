@@ -8,7 +8,7 @@ use crate::cpu::{Buffer, Number, elements, elements_mut, qk_norm};
 use crate::kernels::interface::{Attention, AttentionShape, Result};
 use crate::transfer::host_vec;
 
-/// What a block keeps for its backward pass.
+/// The tensors that a block keeps for its backward pass.
 struct Activations<N> {
     /// Queries and keys already have their rotary embedding.
     qkv: Qkv<N>,

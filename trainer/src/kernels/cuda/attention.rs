@@ -134,7 +134,7 @@ enum Texts {
     Pieces(Pieces),
 }
 
-/// What a block keeps for its backward pass.
+/// The tensors that a block keeps for its backward pass.
 struct Activations {
     /// The inputs of autograd's graph, `[rows, heads * hd]` each, and its output.
     qkv: [Tensor; 3],

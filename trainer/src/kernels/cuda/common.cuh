@@ -1,4 +1,4 @@
-// What all kernels share: matrices as arguments, packs of eight values, and sums over threads.
+// The parts that all kernels share: matrices as arguments, packs of eight values, and sums over threads.
 //
 // NVRTC compiles this file and the kernels as one source, once for each working precision. NUMBER names its type. The
 // simulated GPU compiles the same source for the CPU, so kernels use only what its `emulation.h` defines.

@@ -44,7 +44,7 @@ pub fn run(args: &RefundArgs) -> Result<()> {
         .for_each(&dir, |contract| refund(args, &dir, records.as_ref(), &contract))
 }
 
-/// What a peer knows of the members' signed points.
+/// The members' signed points, as a peer's records have them.
 struct Records {
     /// Why there may be later points.
     doubt: Option<String>,
