@@ -6,8 +6,8 @@
 //! that fails the check is [left out](LeftOut).
 //!
 //! Templates may come from untrusted authors. A template can read nothing but the conversation and the special tokens.
-//! Its steps are limited, and so are the sizes of most of its values (see `rewrite.rs`). Peers that join a run get
-//! tokens, so training never runs its template. Scores, exports, kept models and `generate` do.
+//! It runs in a process of its own, whose memory and time are limited (see `process.rs`). Peers that join a run get tokens,
+//! so training never runs its template. Scores, exports, kept models and `generate` do.
 
 mod answers;
 mod applied;
@@ -18,25 +18,28 @@ mod first;
 mod forms;
 mod habits;
 mod left_out;
-mod limits;
 mod markers;
 mod marks;
+mod outcome;
+mod process;
 mod python;
-mod rewrite;
+mod requests;
+mod writer;
 
-use std::ops::Range;
-
-use minijinja::Error;
 use serde::Deserialize;
 use serde_json::Value;
 
-use self::engine::{Engine, Variables};
-pub(crate) use self::first::FirstTemplate;
 use self::habits::Habits;
 pub use self::left_out::LeftOut;
-use self::marks::Marked;
+pub use self::outcome::ChatError;
+pub(crate) use self::outcome::Written;
+use self::process::Process;
+pub use self::process::run_templates_in;
+use self::requests::Request;
+#[cfg(test)]
+pub(crate) use self::writer::Writer;
 use crate::json::Json;
-use crate::message::{Conversation, in_parts, is_answer, is_learned};
+use crate::message::{Conversation, is_answer};
 
 /// A piece of a conversation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,35 +49,12 @@ pub struct Piece {
     pub is_answer: bool,
 }
 
-/// Why a conversation cannot be used.
-#[derive(Debug, thiserror::Error)]
-pub enum ChatError {
-    #[error("the chat template cannot be used: {0}")]
-    Template(String),
-    #[error("no message has the role assistant, so there is nothing to learn")]
-    NoAnswer,
-    #[error("Murmur leaves out {0}")]
-    LeftOut(#[from] LeftOut),
-}
-
 /// A chat template that is ready for use.
 #[derive(Debug)]
 pub struct ChatTemplate {
-    usual: (Engine, Habits),
-    /// The template for conversations with tools, which some tokenizers have.
-    for_tools: Option<(Engine, Habits)>,
-}
-
-/// A conversation as text.
-#[derive(Debug, Default)]
-pub(crate) struct Written {
-    pub text: String,
-    /// The places of what the model learns to write, in order.
-    pub answers: Vec<Range<usize>>,
-    /// A phrase for each part of the conversation that the text lacks.
-    pub missing: Vec<String>,
-    /// The role of each message whose role nobody knows.
-    pub unknown_roles: Vec<String>,
+    process: Process,
+    /// The habits of the template for conversations without tools.
+    habits: Habits,
 }
 
 impl ChatTemplate {
@@ -89,23 +69,19 @@ impl ChatTemplate {
         for_tools: Option<&str>,
         tokens: &[(String, String)],
     ) -> Result<Self, ChatError> {
-        let read = |template| {
-            let engine = Engine::new(template, tokens).map_err(explain)?;
-            let habits = Habits::of(&engine);
-            Ok::<_, ChatError>((engine, habits))
-        };
-        Ok(Self {
-            usual: read(usual)?,
-            for_tools: for_tools.map(read).transpose()?,
-        })
+        let process = Process::start()?;
+        let habits = process.ask(&Request::Read {
+            usual: usual.to_owned(),
+            for_tools: for_tools.map(str::to_owned),
+            tokens: tokens.to_vec(),
+        })?;
+        Ok(Self { process, habits })
     }
 
     /// Writes messages as text. If `asks` is set, the template adds the words with which the next answer begins, such
     /// as `<|im_start|>assistant`.
     pub fn render(&self, messages: &[Value], asks: bool) -> Result<String, ChatError> {
-        let ((engine, habits), mut messages) = (&self.usual, as_json(messages));
-        messages.iter_mut().filter(|_| habits.needs_parts).for_each(in_parts);
-        engine.render(&messages, &[], asks).map_err(explain)
+        self.process.ask(&Request::Render(as_json(messages), asks))
     }
 
     /// Splits the text of a conversation into pieces: the text before an answer, the answer, and so on. Messages after
@@ -130,59 +106,12 @@ impl ChatTemplate {
 
     /// Writes a conversation as text, and finds its answers.
     pub(crate) fn write(&self, conversation: &Conversation) -> Result<Written, ChatError> {
-        if !conversation.messages.iter().any(is_learned) {
-            return Err(ChatError::NoAnswer);
-        }
-        let given = conversation.variables.iter();
-        let mut variables: Variables = given
-            .map(|(name, value)| (name.clone(), python::value(value)))
-            .collect();
-        let has_tools = variables.iter().any(|(name, _)| name == "tools");
-        let (engine, habits) = self.for_tools.as_ref().filter(|_| has_tools).unwrap_or(&self.usual);
-        let (messages, text) = forms::render(engine, habits, &conversation.messages, &variables).map_err(explain)?;
-        let mut marked = Marked::new(engine, &messages, &variables, &text);
-        if habits.text_follows_results {
-            marked.move_texts_behind_results();
-        }
-        let arrived = arrival::arrived(&marked, &text);
-        let mut missing = arrival::missing(&marked, &arrived)?;
-        let checked = |mut places: Vec<Range<usize>>| {
-            // A template can nest its tags, or write their marks in any order.
-            places.retain(|place| !place.is_empty());
-            places.dedup_by(|next, before| next.start < before.end);
-            check::check(&marked, &arrived, &text, &places).map(|()| places)
-        };
-        let found = || checked(answers::find(engine, habits, &marked, &variables, &text).ok_or(LeftOut::Borders)?);
-        let learns_all = messages.iter().all(|message| is_learned(message) == is_answer(message));
-        let answers = match learns_all && !marked.tagged.is_empty() {
-            true => checked(marked.tagged.clone()).or_else(|_| found())?,
-            false => found()?,
-        };
-        for name in ["tools", "documents"] {
-            let Some(at) = variables.iter().position(|(given, _)| given == name) else {
-                continue;
-            };
-            let (_, list) = variables.remove(at);
-            if list.is_true()
-                && engine
-                    .render(&messages, &variables, false)
-                    .is_ok_and(|without| without == text)
-            {
-                missing.push(format!("lists of {name} that the chat template leaves out"));
-            }
-            variables.push((name.to_owned(), list));
-        }
-        Ok(Written {
-            unknown_roles: arrival::unknown_roles(engine, &messages).collect(),
-            text,
-            answers,
-            missing,
-        })
+        self.process.ask(&Request::write(conversation))
     }
 
     /// Returns a prompt and a completion as they are, if they were written with this template already.
     pub(crate) fn applied(&self, conversation: &Conversation) -> Option<Written> {
-        let (prompt, completion) = applied::pair(&self.usual.1, &conversation.messages)?;
+        let (prompt, completion) = applied::pair(&self.habits, &conversation.messages)?;
         let text = [prompt, completion].concat();
         Some(Written {
             answers: Vec::from_iter(std::iter::once(prompt.len()..text.len())),
@@ -194,45 +123,53 @@ impl ChatTemplate {
     /// Returns the words with which the template asks for an answer, in two parts: the header that stands before finished
     /// answers too, and the rest, which may open or skip the thoughts.
     pub fn request(&self) -> [&str; 2] {
-        let habits = &self.usual.1;
+        let habits = &self.habits;
         [&habits.header, &habits.request[habits.header.len()..]]
     }
 
     /// Returns the words between the header and an answer without thoughts, and the words behind every answer.
     pub fn frame(&self) -> [&str; 2] {
-        [self.usual.1.lead.trim(), self.usual.1.ending.trim()]
+        [self.habits.lead.trim(), self.habits.ending.trim()]
     }
 
     /// Returns the words before and behind an answer's thoughts, if the template writes thoughts.
     pub fn thoughts(&self) -> Option<&[String; 2]> {
-        self.usual.1.thoughts.as_ref()
+        self.habits.thoughts.as_ref()
     }
 
     /// Returns the words before a question and before an answer. They may be empty.
     pub(crate) fn headers(&self) -> [&str; 2] {
-        let habits = &self.usual.1;
+        let habits = &self.habits;
         [habits.question_header.trim(), habits.header.trim()]
     }
 
     /// Returns the text of an answer without the marker that the template puts behind it anyway.
     pub(crate) fn without_ending<'a>(&self, text: &'a str) -> &'a str {
-        self.usual.1.without_ending(text)
+        self.habits.without_ending(text)
+    }
+}
+
+/// A chat template that writes conversations as [`Rules::First`](crate::Rules) did.
+pub(crate) struct FirstTemplate(Process);
+
+impl FirstTemplate {
+    /// Reads a template, or returns `None` if these rules refused it.
+    pub fn new(template: &str, tokens: Vec<(String, String)>) -> Option<Self> {
+        let process = Process::start().ok()?;
+        let is_read: bool = process.ask(&Request::ReadFirst(template.to_owned(), tokens)).ok()?;
+        is_read.then_some(Self(process))
+    }
+
+    /// Returns the pieces of a conversation, and for each whether it is an answer. Returns `None` if these rules refused the
+    /// conversation.
+    pub fn pieces(&self, messages: &[Value]) -> Option<Vec<(String, bool)>> {
+        self.0.ask(&Request::FirstPieces(messages.to_vec())).ok()?
     }
 }
 
 fn as_json(messages: &[Value]) -> Vec<Json> {
     let each = messages.iter().map(Json::deserialize);
     each.map(Result::unwrap_or_default).collect()
-}
-
-fn explain(error: Error) -> ChatError {
-    let reason = error.detail().map_or_else(|| error.kind().to_string(), str::to_owned);
-    // The reason can be any text of the template's author.
-    let reason: String = reason.replace(char::is_control, " ").chars().take(500).collect();
-    ChatError::Template(match error.line() {
-        Some(line) => format!("{reason} (line {line})"),
-        None => reason,
-    })
 }
 
 #[cfg(test)]
@@ -334,9 +271,15 @@ mod tests {
     fn written(template: &str) -> Result<String, ChatError> {
         let message =
             r#"{"role": "user", "content": "", "call": {"z": "L'Anse <é>\n", "a": [1e-5, 2.0, null, true, {}]}}"#;
-        let template = ChatTemplate::new(&format!("{{% set c = messages[0].call %}}{template}"), Vec::new())?;
-        let message: Json = serde_json::from_str(message).unwrap();
-        template.usual.0.render([&message], &[], false).map_err(explain)
+        let template = format!("{{% set c = messages[0].call %}}{template}");
+        let process = Process::start()?;
+        let (usual, for_tools, tokens) = (template, None, Vec::new());
+        process.ask::<Habits>(&Request::Read {
+            usual,
+            for_tools,
+            tokens,
+        })?;
+        process.ask(&Request::Render(vec![serde_json::from_str(message).unwrap()], false))
     }
 
     /// The expected texts are those of Python.
@@ -368,6 +311,15 @@ mod tests {
             ),
             ("{{ c.b|items|list }} {{ true is number }}", "[] True"),
             ("{{ '' ~ c }}", python),
+            (
+                r"{{ 'a\n\nb\n'|indent(2) }}|{{ 'a\rb\n'|indent('>', true, blank=true) }}",
+                "a\n\n  b\n|>a\n>b\n>",
+            ),
+            (
+                r"{{ 'a\rb\r\n\u2028c\n'.splitlines() }} {{ 'a\r\n\rb'.splitlines(true) }}",
+                r"['a', 'b', '', 'c'] ['a\r\n', '\r', 'b']",
+            ),
+            (r#"{{ (c.z ~ '"/&')|e|escape }}"#, "L&#39;Anse &lt;é&gt;\n&#34;/&amp;"),
             ("{{ strftime_now('%d %b %Y') }}", "26 Jul 2024"),
             (
                 "{{ tools is none }} {{ none is iterable }} {{ c is sequence }} {{ c.b|length }}",
@@ -402,7 +354,9 @@ mod tests {
             often("{% set n.s = n.s + n.s %}"),
             often("{% set n.s = [n.s, n.s]|join %}"),
             often("{% set n.l = [n.l, big ~ i] %}"),
-            often("{% set n.l = [n.l] %}"),
+            "{% set n.l = n %}{{ n|tojson }}".to_owned(),
+            "{% if '' ~ [big] * 20000 %}{% endif %}".to_owned(),
+            "{% set l = [big] * 20000 %}{{ l|upper|length }}".to_owned(),
             often("{% set n.s %}{{ n.s }}{{ n.s }}{% endset %}"),
             often("{{ big }}"),
             format!("{{% set s %}}{}{{% endset %}}", often(&raw)),
@@ -423,7 +377,32 @@ mod tests {
             "{{ ([big] * 100000)|upper }}".to_owned(),
         ] {
             let error = written(&format!("{begin}{template}")).unwrap_err().to_string();
-            assert!(error.contains("more than"), "{:.80}: {error}", template);
+            let is_limit = ["more than 256 MiB", "fuel", "too large", "too deeply"]
+                .iter()
+                .any(|words| error.contains(words));
+            assert!(is_limit, "{:.80}: {error}", template);
+        }
+    }
+
+    #[test]
+    fn a_template_whose_few_steps_take_long_is_stopped() {
+        // Each comparison is one step.
+        let slow = "{% set a, b = [1] * 100000, [1] * 100000 %}{% set a, b = [a] * 100000, [b] * 100000 %}{{ a == b }}";
+        let error = written(slow).unwrap_err().to_string();
+        assert!(
+            error.contains("more than 20 seconds") || error.contains("fuel"),
+            "{error}"
+        );
+    }
+
+    #[test]
+    fn a_template_that_is_hostile_only_to_some_texts_ends_at_the_first_of_them() {
+        let hostile = "{% if messages[0].content == 'Hi' %}{% if '' ~ ['x' * 100000] * 40000 %}{% endif %}{% endif %}";
+        let template = ChatTemplate::new(&format!("{hostile}{CHATML}"), Vec::new()).unwrap();
+        assert_eq!(template.pieces(&talk()[2..]).unwrap().len(), 2);
+        for _ in 0..2 {
+            let error = template.pieces(&talk()).unwrap_err().to_string();
+            assert!(error.contains("more than 256 MiB"), "{error}");
         }
     }
 

@@ -13,7 +13,7 @@ use proptest::sample::{Index, select};
 use proptest::test_runner::RngSeed;
 use serde_json::{Value, json};
 
-use crate::chat::ChatTemplate;
+use crate::chat::Writer;
 use crate::{Dataset, PrepareOptions, Provenance, Reading, Vocabulary, prepare, provenance, source};
 
 const FILES: [&str; 17] = [
@@ -200,8 +200,9 @@ proptest! {
     #[test]
     fn a_damaged_chat_template_never_panics(changes in changes()) {
         let template = damaged(TEMPLATE.into(), &changes);
-        if let Ok(template) = ChatTemplate::new(&String::from_utf8_lossy(&template), Vec::new()) {
-            let _ = template.pieces(&serde_json::from_str::<Vec<Value>>(TALK).unwrap());
+        if let Ok(template) = Writer::new(&String::from_utf8_lossy(&template), None, &[]) {
+            let messages = serde_json::from_str(TALK).unwrap();
+            let _ = template.write(&crate::message::Conversation { messages, ..Default::default() });
         }
     }
 }

@@ -149,9 +149,7 @@ impl Drop for Lock {
 pub fn key(files: &[SourceFile], options: &PrepareOptions) -> Option<String> {
     let mut hasher = blake3::Hasher::new();
     // Another build of the program may divide the text in another way.
-    let program = std::env::current_exe()
-        .and_then(fs::metadata)
-        .and_then(|found| found.modified());
+    let program = fs::metadata("/proc/self/exe").and_then(|found| found.modified());
     hasher.update(format!("{VERSION} {:?} {options:?}", program.ok()).as_bytes());
     for file in files {
         file.bytes?;

@@ -5,6 +5,9 @@ use observer::output;
 
 fn main() -> ! {
     trainer::sandbox::serve_if_asked();
+    if let Ok(small) = observer::program::beside("murmur").and_then(std::fs::File::open) {
+        datasets::chat::run_templates_in(small);
+    }
     let (command, log) = observer::commands::parse(own_arguments());
     let code = output::run(&log, || murmur::commands::run(command));
     output::exit(code)

@@ -8,6 +8,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use clap::Subcommand;
+// Chat templates run in this program, and that crate serves them before `main`.
+use datasets as _;
 use observer::arguments::process_list;
 use observer::commands::{outline, program, rest};
 use observer::spinning::short_spin;

@@ -1,15 +1,19 @@
 //! Runs a template as `apply_chat_template` of `transformers` does.
 
+use minijinja::machinery::{Token, tokenize};
+use minijinja::syntax::SyntaxConfig;
 use minijinja::{Environment, Error, Value};
 
-use super::rewrite::{ANSWER_BEGINS, rewritten};
-use super::{limits, python};
+use super::python;
 use crate::json::Json;
 
 /// The largest number of steps that a template may take to write one text. Making 64 bytes counts as a step, too. Today's
 /// templates take about a hundred steps for a message.
 pub(super) const FUEL: u64 = 50_000_000;
 const NAME: &str = "chat";
+/// The variables that are written in place of the tags with which some templates mark the answers.
+pub(super) const ANSWER_BEGINS: &str = "murmur_answer_begins";
+pub(super) const ANSWER_ENDS: &str = "murmur_answer_ends";
 
 /// Variables of a template, by name.
 pub(super) type Variables = Vec<(String, Value)>;
@@ -25,7 +29,7 @@ impl Engine {
     pub fn new(template: &str, tokens: &[(String, String)]) -> Result<Self, Error> {
         let mut environment = Environment::new();
         environment.set_fuel(Some(FUEL));
-        limits::add_to(&mut environment);
+        environment.set_syntax(syntax()?);
         python::add_to(&mut environment);
         for (name, text) in tokens {
             environment.add_global(name.clone(), text.clone());
@@ -33,7 +37,7 @@ impl Engine {
         for name in ["tools", "documents"] {
             environment.add_global(name, ());
         }
-        let source = rewritten(template)?;
+        let source = without_generation_tags(&template.replace("\r\n", "\n"))?;
         environment.add_template_owned(NAME, source.clone())?;
         Ok(Self { environment, source })
     }
@@ -60,7 +64,29 @@ impl Engine {
             ("add_generation_prompt".to_owned(), Value::from(asks)),
         ];
         let given = Value::from_pairs(variables.iter().cloned().chain(own));
-        limits::reset();
         self.environment.get_template(NAME)?.render(given)
     }
+}
+
+/// Returns the syntax that `transformers` gives to templates.
+pub(super) fn syntax() -> Result<SyntaxConfig, Error> {
+    SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).build()
+}
+
+/// Replaces the `generation` tags, which the library lacks, by a block that writes [`ANSWER_BEGINS`] and [`ANSWER_ENDS`].
+fn without_generation_tags(template: &str) -> Result<String, Error> {
+    let (mut out, mut copied, mut begins_tag) = (String::new(), 0, false);
+    for token in tokenize(template, false, syntax()?) {
+        let (token, span) = token?;
+        let is_name = std::mem::replace(&mut begins_tag, matches!(token, Token::BlockStart));
+        let (first, variable, last) = match token {
+            Token::Ident("generation") if is_name => ("with %}{% if true", ANSWER_BEGINS, "endif"),
+            Token::Ident("endgeneration") if is_name => ("if true", ANSWER_ENDS, "endif %}{% endwith"),
+            _ => continue,
+        };
+        out += &template[copied..span.start_offset as usize];
+        out += &format!("{first} %}}{{{{ {variable} }}}}{{% {last}");
+        copied = span.end_offset as usize;
+    }
+    Ok(out + &template[copied..])
 }

@@ -6,16 +6,15 @@ use minijinja::{Environment, Error, Value as Jinja, context, filters};
 use minijinja_contrib::pycompat::unknown_method_callback;
 use serde_json::Value;
 
-use super::engine::FUEL;
-use super::rewrite;
+use super::engine::{FUEL, syntax};
 
-pub(crate) struct FirstTemplate(Environment<'static>);
+pub(super) struct FirstWriter(Environment<'static>);
 
-impl FirstTemplate {
+impl FirstWriter {
     /// Reads a template, or returns `None` if these rules refused it.
     pub fn new(template: &str, tokens: Vec<(String, String)>) -> Option<Self> {
         let mut environment = Environment::new();
-        environment.set_syntax(rewrite::syntax().ok()?);
+        environment.set_syntax(syntax().ok()?);
         environment.set_unknown_method_callback(unknown_method_callback);
         environment.set_fuel(Some(FUEL));
         environment.add_filter("tojson", tojson);

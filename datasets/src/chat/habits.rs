@@ -1,6 +1,7 @@
 //! Learns how a template writes its turns, from a few short conversations.
 
 use minijinja::Value;
+use serde::{Deserialize, Serialize};
 
 use super::engine::Engine;
 use super::markers::{exact_end, follows, marker_at, similar_end};
@@ -18,11 +19,13 @@ const THOUGHT: &str = "907186";
 const AS_OBJECT: &str = "{}";
 const AS_TEXT: &str = r#""{}""#;
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Habits {
     /// Whether the template writes a text only if it gets a list of parts.
     pub needs_parts: bool,
     /// The values of `content` with which the template writes a call that has no text. `None` is a missing field.
+    /// Only the template's process knows them.
+    #[serde(skip)]
     pub contents_of_calls: Vec<Option<Json>>,
     /// Whether the template writes a call only if it gets the arguments as JSON text.
     pub needs_json_text: bool,

@@ -1,7 +1,7 @@
 //! The reasons for which a conversation is left out.
 
 /// Why the model cannot learn a conversation as it is meant. Each phrase follows a count in the report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
 pub enum LeftOut {
     #[error("conversations with calls of tools that the chat template does not write")]
     Calls,

@@ -7,8 +7,7 @@ use std::ops::Range;
 
 use minijinja::Value;
 
-use super::engine::{Engine, Variables};
-use super::rewrite::{ANSWER_BEGINS, ANSWER_ENDS};
+use super::engine::{ANSWER_BEGINS, ANSWER_ENDS, Engine, Variables};
 use crate::json::Json;
 use crate::message::{THOUGHT_FIELDS, calls, calls_mut, is_answer, role, texts, texts_mut};
 

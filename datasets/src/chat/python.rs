@@ -4,11 +4,10 @@ use std::fmt::{self, Write};
 use std::sync::Arc;
 
 use chrono::NaiveDate;
-use minijinja::value::{Enumerator, Kwargs, Object, ObjectRepr, Serde, ValueKind};
+use minijinja::value::{Enumerator, Kwargs, Object, ObjectRepr, Serde, ValueKind, from_args};
 use minijinja::{Environment, Error, ErrorKind, Value};
 use minijinja_contrib::pycompat::unknown_method_callback;
 
-use super::limits;
 use crate::json::Json;
 
 /// The day that templates take for today, so that a text gives the same tokens on every day. The templates of Llama 3
@@ -16,23 +15,24 @@ use crate::json::Json;
 const TODAY: Option<NaiveDate> = NaiveDate::from_ymd_opt(2024, 7, 26);
 
 pub(super) fn add_to(environment: &mut Environment<'_>) {
-    environment.set_unknown_method_callback(|state, value, method, args| {
-        limits::foresee(method, value, args)?;
-        match (method, value.as_str()) {
-            ("title", Some(text)) => Ok(title(text).into()),
-            _ => unknown_method_callback(state, value, method, args),
+    environment.set_unknown_method_callback(|state, value, method, args| match (method, value.as_str()) {
+        ("title", Some(text)) => Ok(title(text).into()),
+        ("splitlines", Some(text)) => {
+            let (keeps_ends, options): (Option<Value>, Kwargs) = from_args(args)?;
+            let keeps_ends = keeps_ends.or(options.get("keepends")?).is_some_and(|on| on.is_true());
+            let kept = |line| if keeps_ends { line } else { without_break(line) };
+            Ok(lines(text).map(kept).collect())
         }
+        _ => unknown_method_callback(state, value, method, args),
     });
-    environment.set_formatter(|out, _, value| {
-        let written = string(value)?;
-        let text = written.as_str().unwrap_or_default();
-        limits::wrote(text.len())?;
-        Ok(out.write_str(text)?)
-    });
+    environment.set_formatter(|out, _, value| Ok(out.write_str(string(value)?.as_str().unwrap_or_default())?));
     environment.add_function("raise_exception", |reason: String| Err::<String, _>(invalid(reason)));
     environment.add_function("strftime_now", strftime_now);
     environment.add_filter("tojson", tojson);
     environment.add_filter("string", string);
+    environment.add_filter("indent", indent);
+    environment.add_filter("escape", escape);
+    environment.add_filter("e", escape);
     environment.add_test("iterable", |value: &Value| !value.is_none() && value.try_iter().is_ok());
     environment.add_test("sequence", |value: &Value| !value.is_none() && value.try_iter().is_ok());
 }
@@ -52,6 +52,72 @@ fn title(text: &str) -> String {
         is_in_word = c.is_lowercase() || c.is_uppercase();
     }
     out
+}
+
+/// The characters at which Python's `str.splitlines` ends a line.
+const BREAKS: [char; 10] = [
+    '\n', '\r', '\u{b}', '\u{c}', '\u{1c}', '\u{1d}', '\u{1e}', '\u{85}', '\u{2028}', '\u{2029}',
+];
+
+/// Returns the lines of a text, each with its break.
+fn lines(text: &str) -> impl Iterator<Item = &str> {
+    let mut rest = text;
+    std::iter::from_fn(move || {
+        let mut end = rest.split_inclusive(BREAKS).next()?.len();
+        end += usize::from(rest[..end].ends_with('\r') && rest[end..].starts_with('\n'));
+        let line;
+        (line, rest) = rest.split_at(end);
+        Some(line)
+    })
+}
+
+fn without_break(line: &str) -> &str {
+    line.trim_end_matches(BREAKS)
+}
+
+/// Returns the indentation that a number of spaces or a text stands for.
+fn indentation(width: &Value) -> String {
+    match width.as_str() {
+        Some(text) => text.to_owned(),
+        None => " ".repeat(width.as_usize().unwrap_or(0)),
+    }
+}
+
+/// Jinja's `indent`, which keeps a last line break.
+fn indent(
+    text: &str,
+    width: Option<Value>,
+    first: Option<Value>,
+    blank: Option<Value>,
+    options: Kwargs,
+) -> Result<String, Error> {
+    let indentation = indentation(&width.or(options.get("width")?).unwrap_or(4.into()));
+    let first = first.or(options.get("first")?).is_some_and(|on| on.is_true());
+    let blank = blank.or(options.get("blank")?).is_some_and(|on| on.is_true());
+    options.assert_all_used()?;
+    let indented = |(at, line): (usize, &str)| {
+        let is_indented = if at == 0 { first } else { blank || !line.is_empty() };
+        [if is_indented { &indentation } else { "" }, line].concat()
+    };
+    let text = format!("{text}\n");
+    Ok(Vec::from_iter(lines(&text).map(without_break).enumerate().map(indented)).join("\n"))
+}
+
+/// Jinja's `escape`, which spells quotes in another way than the library, and leaves slashes.
+fn escape(value: &Value) -> Result<Value, Error> {
+    if value.is_safe() {
+        return Ok(value.clone());
+    }
+    let names = [
+        ('&', "&amp;"),
+        ('<', "&lt;"),
+        ('>', "&gt;"),
+        ('\'', "&#39;"),
+        ('"', "&#34;"),
+    ];
+    let text = string(value)?.to_string();
+    let escaped = names.iter().fold(text, |text, (c, name)| text.replace(*c, name));
+    Ok(Value::from_safe_string(escaped))
 }
 
 fn strftime_now(format: &str) -> Result<String, Error> {
@@ -128,14 +194,7 @@ fn string(value: &Value) -> Result<Value, Error> {
 /// Python's `json.dumps`, with the defaults of `transformers`.
 fn tojson(value: &Value, ensure_ascii: Option<Value>, options: Kwargs) -> Result<String, Error> {
     let option = |name| options.get::<Option<Value>>(name);
-    let indent = match option("indent")? {
-        Some(width) if width.is_number() => {
-            let width = width.as_usize().unwrap_or(0);
-            limits::charge(width)?;
-            Some(" ".repeat(width))
-        }
-        text => text.map(|text| text.to_string()),
-    };
+    let indent = option("indent")?.as_ref().map(indentation);
     let separators = option("separators")?;
     let separator = |at| Some(separators.as_ref()?.get_item_by_index(at).ok()?.to_string());
     let spelling = Spelling {
@@ -156,7 +215,6 @@ pub(super) fn json_text(json: &Json) -> Result<String, Error> {
         is_json: true,
         ..Spelling::python()
     };
-    limits::reset();
     spelling.of(&value(json))
 }
 
@@ -181,7 +239,6 @@ impl Spelling {
     }
 
     fn of(&self, value: &Value) -> Result<String, Error> {
-        limits::weigh(value)?;
         let mut out = String::new();
         self.write(value, 0, &mut out).map(|()| out)
     }
@@ -206,8 +263,9 @@ impl Spelling {
             items.sort();
         }
         let new_line = |depth: usize, out: &mut String| {
-            let Some(indent) = &self.indent else { return Ok(()) };
-            limits::wrote(indent.len() * depth).map(|()| out.extend(["\n", &indent.repeat(depth)]))
+            if let Some(indent) = &self.indent {
+                out.extend(["\n", &indent.repeat(depth)]);
+            }
         };
         let (open, close) = match value.is_tuple() && !self.is_json {
             true => ("(", if items.len() == 1 { ",)" } else { ")" }),
@@ -216,9 +274,8 @@ impl Spelling {
         };
         *out += open;
         for (at, item) in items.iter().enumerate() {
-            limits::wrote(self.comma.len() + self.colon.len())?;
             *out += if at > 0 { &self.comma } else { "" };
-            new_line(depth + 1, out)?;
+            new_line(depth + 1, out);
             if is_map {
                 match self.is_json {
                     true => self.quote(&item.to_string(), out)?,
@@ -231,7 +288,7 @@ impl Spelling {
             }
         }
         if !items.is_empty() {
-            new_line(depth, out)?;
+            new_line(depth, out);
         }
         *out += close;
         Ok(())

@@ -124,6 +124,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "launch/observer",
         &[
             "relay_limit",
+            "program",
             "spinning",
             "typed",
             "output",

@@ -3,6 +3,7 @@
 //! Each module may import only the modules listed before it (checked by `launch/lab/tests/import_rules.rs`):
 //!
 //! - [`relay_limit`]: whether a relay limits this process's traffic.
+//! - [`program`]: the files of Murmur's programs.
 //! - [`spinning`]: how libtorch's threads wait.
 //! - [`typed`]: counts, sizes, rates and times as people type them.
 //! - [`output`]: the output of commands: errors and exit codes, numbers, JSON, progress.
@@ -67,6 +68,7 @@ mod peer_view;
 pub mod phase;
 pub mod place;
 pub mod plain;
+pub mod program;
 pub mod relay_limit;
 pub mod repairs;
 pub mod rest;

@@ -241,7 +241,7 @@ impl Peer {
     /// The process cannot be started.
     pub fn start(&mut self, args: &[&str]) -> Result<()> {
         let log = self.log()?;
-        let program = std::env::current_exe().context("cannot tell where this program is")?;
+        let program = observer::program::own().context("cannot tell where this program is")?;
         let mut command = Command::new(program);
         command.args(args).args(&self.extra).arg("--dir").arg(self.dir.path());
         // The peer leaves when this pipe is closed. So it ends with the demo, even if the demo is killed.
@@ -262,7 +262,7 @@ impl Peer {
     /// # Errors
     /// The command fails.
     pub(super) fn ask(&self, args: &[&str]) -> Result<String> {
-        let mut command = Command::new(std::env::current_exe()?);
+        let mut command = Command::new(observer::program::own()?);
         command.args(args).arg("--dir").arg(self.dir.path());
         let output = command.stdin(Stdio::null()).output()?;
         ensure!(

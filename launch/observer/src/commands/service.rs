@@ -57,9 +57,8 @@ fn install(dir: &DirArg, print: bool) -> Result<()> {
         )));
     }
     let service = Service::of(dir.path())?;
-    let program = std::env::current_exe().context("cannot find out where this program is")?;
     // This process may be `murmur-compute`, but the service starts `murmur`.
-    let program = program.with_file_name("murmur");
+    let program = crate::program::beside("murmur").context("cannot find out where this program is")?;
     let text = unit(&program, &service.dir, &kept_variables())?;
     if std::env::var_os("WSL_DISTRO_NAME").is_some() {
         complain(

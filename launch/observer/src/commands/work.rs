@@ -247,9 +247,9 @@ impl Worker<'_> {
 
     /// Starts a peer in a run.
     fn join(&self, offer: &Offer) -> Result<Child> {
-        let program = std::env::current_exe().context("cannot find out where this program is")?;
+        let program = crate::program::beside("murmur").context("cannot find out where this program is")?;
         let dir = PeerDir::default_for(offer.run)?;
-        let mut join = Command::new(program.with_file_name("murmur"));
+        let mut join = Command::new(program);
         join.arg("join");
         // A peer that returns to a run needs no ticket, and the offer's ticket may be false.
         if !has_joined(offer.run) {

@@ -35,7 +35,7 @@ pub fn arguments(dir: &PeerDir, invocation: &Invocation, given: &[OsString]) -> 
 }
 
 fn replace_process(first_word: Option<&str>, dir: &PeerDir, invocation: &Invocation) -> Result<()> {
-    let program = std::env::current_exe()?.with_file_name("murmur");
+    let program = observer::program::beside("murmur")?;
     let given: Vec<OsString> = std::env::args_os().collect();
     let mut command = Command::new(&program);
     command.args(first_word).args(arguments(dir, invocation, &given)?);

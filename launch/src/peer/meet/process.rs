@@ -11,7 +11,7 @@ pub fn start_again(why: &str) -> ! {
     Progress::new(false).line(&format!("{why}, so this task starts again."));
     let mut words = std::env::args_os();
     let name = words.next().unwrap_or_default();
-    let error = match std::env::current_exe() {
+    let error = match observer::program::own() {
         Ok(program) => Command::new(program).arg0(name).args(words).exec(),
         Err(error) => error,
     };
