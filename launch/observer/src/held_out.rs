@@ -83,6 +83,9 @@ pub struct TaskScore {
     pub scorer: String,
     #[serde(flatten)]
     pub accuracy: Accuracy,
+    /// The number of held-out conversations that give no question, by reason.
+    #[serde(default)]
+    pub left_out_reasons: BTreeMap<String, u64>,
 }
 
 impl fmt::Display for TaskScore {
@@ -106,7 +109,9 @@ impl fmt::Display for TaskCourse {
         match self.first == self.latest {
             true => self.first.fmt(f),
             false => write!(f, "{}, from {}", self.latest, self.first),
-        }
+        }?;
+        let mut left_out = self.latest.left_out_reasons.iter();
+        left_out.try_for_each(|(reason, count)| write!(f, "; {count} left out as {reason}"))
     }
 }
 

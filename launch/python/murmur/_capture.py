@@ -52,6 +52,9 @@ def capture(
     with explained("the model cannot be captured", "Write this step with plain operations on tensors"), _prepared(model):
         _must_be_plain(model)
         calls = Calls(model, loss, logits, shape)
+        if _transformers.has_other_frequencies(model):
+            why = f"it has other rotary frequencies for {shape[1]} tokens than for a short text, and a graph has only one set of them"
+            raise Refused(None, f"{why}. Lower seq_len to the model's original_max_position_embeddings")
         doubts = [] if tokenizer is None else _tokenizer.check(tokenizer, calls.tokens)
         module = _Module(model, calls.loss, calls.logits, shape)
         try:

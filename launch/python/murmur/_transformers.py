@@ -20,6 +20,16 @@ def arguments(model: torch.nn.Module) -> dict[str, Any]:
     return {"use_cache": False} if has_cache else {}
 
 
+def has_other_frequencies(model: torch.nn.Module) -> bool:
+    """Returns whether the model has given its last input other rotary frequencies than it gives a short text."""
+    return any(
+        not torch.allclose(now.float(), getattr(part, name.replace("inv_freq", "original_inv_freq"), now).float())
+        for part in filter(_is_of_transformers, model.modules())
+        for name, now in part.named_buffers(recurse=False)
+        if name.endswith("inv_freq")
+    )
+
+
 @contextlib.contextmanager
 def fixed_frequencies(model: torch.nn.Module) -> Iterator[None]:
     """Keeps the rotary frequencies that the model has chosen for its last input.

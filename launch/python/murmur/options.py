@@ -136,6 +136,7 @@ class _Inference(_Compute, total=False):
 class Eval(_Inference, total=False):
     answers: AnyPath | None
     file: AnyPath | None
+    ignore_fields: Sequence[str] | Word
     label: Word
     limit: Integer | None
     logits: bool | None

@@ -315,7 +315,7 @@ fn likeliest(scores: &[f32], count: usize) -> Vec<(u32, f32, f64)> {
 /// Answers every question of a file, and writes a proof of it.
 fn prove_answers(args: &EvalArgs, device: Device, file: &Path, source: Hash, proof: &Path) -> Result<()> {
     let any = AnyModel::open_for_proof(&args.source)?;
-    let task = Task::read(file, &any.loaded.vocabulary, &args.chat)?;
+    let task = Task::read(file, &any.loaded.vocabulary, &args.chat)?.ignoring(&args.ignore_fields, file)?;
     // A proof does not name the learned context, so its questions stay whole.
     let read = task.longest().saturating_sub(1).min(any.loaded.architecture.context());
     let any = any.in_one_pass(read, "--prove");

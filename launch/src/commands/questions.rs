@@ -29,23 +29,19 @@ pub struct Task {
     pub questions: Vec<Vec<MultipleChoice>>,
     /// The number of questions that have lost their start, because they are longer than the model's context.
     pub shortened: usize,
+    /// The fields of the file that the model does not see.
+    unread: Vec<String>,
 }
 
 impl Task {
-    /// Reads a file, and warns of the fields that the model will not see.
+    /// Reads a file.
     ///
     /// # Errors
     /// A record is not a question, or its answer can be read in two ways (exit code 2).
     pub fn read(file: &Path, vocabulary: &Vocabulary, chat: &ChatArgs) -> Result<Self> {
         let records = records(file)?;
         let benchmark = benchmark_of(&records);
-        let unread = unread_fields(&records, benchmark);
-        if !unread.is_empty() {
-            tracing::warn!(
-                "{}: the model does not see the fields {unread:?}. If the answers depend on one, put its text into the question",
-                file.display()
-            );
-        }
+        let unread = Vec::from_iter(unread_fields(&records, benchmark).into_iter().map(str::to_owned));
         let Some(Benchmark { name, ask, .. }) = benchmark else {
             let questions = plain::tokenized(file, &records, vocabulary, chat.chat(vocabulary)?.as_ref())?
                 .into_iter()
@@ -54,6 +50,7 @@ impl Task {
             return Ok(Self {
                 benchmark: None,
                 shortened: 0,
+ unread,
                 questions,
             });
         };
@@ -67,8 +64,25 @@ impl Task {
         Ok(Self {
             benchmark: Some(name),
             shortened: 0,
+ unread,
             questions: records.iter().map(question).collect::<Result<_>>()?,
         })
+    }
+
+    /// Returns the task of `file` if the model sees all of its fields but the `ignored` ones.
+    ///
+    /// # Errors
+    /// Another field may hold a passage on which the answers depend (exit code 2).
+    pub fn ignoring(self, ignored: &[String], file: &Path) -> Result<Self> {
+        let unread = self.unread.iter().filter(|name| !ignored.contains(name));
+        let unread = Vec::from_iter(unread.take(20));
+        if unread.is_empty() {
+            return Ok(self);
+        }
+        Err(usage(format!(
+            "{}: the model would not see the fields {unread:?}. If the answers depend on one, put its text into the question. Otherwise name them in --ignore-fields",
+            file.display()
+        )))
     }
 
     /// Gives each choice as much of the end of its question as fits into `context` tokens.
@@ -162,7 +176,7 @@ fn unread_fields<'a>(records: &'a [Record], benchmark: Option<&Benchmark>) -> Ve
         let names = record.keys().map(String::as_str);
         unread.extend(names.filter(|name| !["", "id", "idx"].contains(name) && !is_read(name)));
     }
-    unread.into_iter().take(20).collect()
+    unread.into_iter().collect()
 }
 
 /// Tokenizes a question as the harness does: a choice has the tokens that it adds to the number of the prompt's.
@@ -299,9 +313,16 @@ mod tests {
     }
 
     #[test]
-    fn fields_that_the_model_does_not_see_are_named() {
+    fn fields_that_the_model_does_not_see_are_refused_unless_they_are_named() {
         let record =
             json!({"id": 1, "article": "a", "ctx": "b", "Question": "c", "options": ["d", "e"], "answer": "A"});
-        assert_eq!(unread_fields(&[(String::new(), record)], None), ["article", "ctx"]);
+        let refusal = |ignored: &[&str]| {
+            let ignored = Vec::from_iter(ignored.iter().map(|name| name.to_string()));
+            let task = read("a.jsonl", &record.to_string()).unwrap();
+            task.ignoring(&ignored, Path::new("a")).err().map(|error| error.to_string())
+        };
+        assert!(refusal(&[]).unwrap().contains(r#"["article", "ctx"]"#));
+        assert!(refusal(&["ctx"]).unwrap().contains(r#"["article"]"#));
+        assert_eq!(refusal(&["ctx", "article"]), None);
     }
 }

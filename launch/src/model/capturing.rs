@@ -93,16 +93,23 @@ fn config_of(folder: &Path) -> Option<Value> {
     serde_json::from_str(&text.replace("Infinity", "0")).ok()
 }
 
-/// Returns the most tokens that the model in a folder reads at once, if its configuration says so.
+/// Returns the most tokens that the model in a folder reads at once, if its configuration says so. With LongRoPE, that is the
+/// original context, because a graph cannot change its frequencies with the length of a text.
 pub fn longest_context(folder: &Path) -> Option<usize> {
     let config = config_of(folder)?;
+    let of_text = config.get("text_config").unwrap_or(&config);
+    let rope = ["rope_parameters", "rope_scaling"].iter().find_map(|key| of_text.get(key));
+    let original = rope.filter(|rope| rope["long_factor"] != rope["short_factor"]).and_then(|rope| {
+        let mut places = [rope, of_text].into_iter();
+        places.find_map(|place| place["original_max_position_embeddings"].as_u64())
+    });
     let keys = [
         "/text_config/max_position_embeddings",
         "/max_position_embeddings",
         "/n_positions",
         "/max_seq_len",
     ];
-    let most = keys.iter().find_map(|key| config.pointer(key)?.as_u64());
+    let most = original.or_else(|| keys.iter().find_map(|key| config.pointer(key)?.as_u64()));
     most.filter(|most| *most >= 2).map(|most| most as usize)
 }
 

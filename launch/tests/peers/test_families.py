@@ -123,6 +123,21 @@ class Families(unittest.TestCase):
         self.home = Path(self.enterContext(tempfile.TemporaryDirectory()))
         os.environ["XDG_CACHE_HOME"] = str(self.home / "cache")
 
+    def test_longrope_stays_within_its_original_context(self):
+        source = self.home / "model"
+        auto = publish(source, "phi3", TEXT | {"original_max_position_embeddings": 64, "rope_parameters": LONG_ROPE})
+        model = auto.from_pretrained(source, dtype="float32")
+        torch.testing.assert_close(own_logits("--model", source), logits_of(model), atol=1e-4, rtol=0)
+        with self.assertRaisesRegex(murmur.Failed, "original_max_position_embeddings"):
+            murmur.capture(model, self.home / "graph", seq_len=128, micro_batch=1)
+
+    def test_a_test_set_is_read_beyond_the_smallest_graph(self):
+        publish(self.home / "model", "gpt_neox", TEXT)
+        rows = [{"question": "Why? " * words, "answer": "Because."} for words in (1, 150, 1000)]
+        (self.home / "chats.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+        result = json.loads(call("eval", "--model", self.home / "model", "--file", self.home / "chats.jsonl", "--json"))
+        self.assertEqual((result["documents"], result["left_out"]), (2, 1))
+
     def train(self, lora):
         """Runs two peers to the end of a run. The member has no Python."""
         rows = ({"question": f"What follows {at}?", "answer": f"{at + 1} does."} for at in range(150))

@@ -36,6 +36,9 @@ pub struct EvalArgs {
     /// The meaning of a number in a conversation's field `label`: class uses every row, and verdict leaves out those with 0.
     #[arg(long, value_name = "class|verdict")]
     pub label: Option<datasets::Label>,
+    /// The fields of questions with choices that the model need not see. Any other unknown field is refused, because it may hold a passage.
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',', requires = "tasks")]
+    pub ignore_fields: Vec<String>,
     #[command(flatten)]
     pub chat: ChatArgs,
     /// Write a proof of the result to this file, for `murmur audit`. A peer signs it with its key.

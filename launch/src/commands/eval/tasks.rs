@@ -40,7 +40,8 @@ impl AnyTask {
     fn read(args: &EvalArgs, any: &AnyModel, name: &str, source: &Source) -> Result<Self> {
         Ok(match source {
             Source::Choices(file) => {
-                Self::Choices(Task::read(file, &any.loaded.vocabulary, &args.chat)?.within(any.learned_context()))
+                let task = Task::read(file, &any.loaded.vocabulary, &args.chat)?;
+                Self::Choices(task.ignoring(&args.ignore_fields, file)?.within(any.learned_context()))
             }
             _ => Self::OpenEnded(asking(args, any)?.read(name, source)?),
         })

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use datasets::provenance::Pieces;
-use datasets::source::{Document, documents, hub};
+use datasets::source::{Document, Tally, documents, hub};
 use datasets::{Dataset, NO_LOSS, PrepareError, PrepareOptions, Reading, Vocabulary};
 use observer::output::{count, print_json, usage};
 use observer::slots;
@@ -15,6 +15,7 @@ use tch::Device;
 use tempfile::TempPath;
 use trainer::eval::{bits_per_byte, loss};
 
+use super::written::left_out_in_words;
 use crate::commands::data::{manifest_of, prepared};
 use crate::device::is_pipe;
 use crate::model::source::{AnyModel, ModelArgs};
@@ -65,8 +66,29 @@ pub(super) fn reading_of(model: &ModelArgs, file: &Path, label: Option<datasets:
 
 /// Prints the loss on the tokens of `source` that a run would learn.
 pub(super) fn measure(model: &ModelArgs, source: &Path, reading: Reading, device: Device, json: bool) -> Result<()> {
-    let any = AnyModel::unread(model)?.within_learned_context();
+    let mut any = AnyModel::unread(model)?;
     let vocabulary = any.loaded.vocabulary.required()?.clone();
+    let read = |seq_len: usize, score: Score<'_>| match prepared(&[source.to_owned()]) {
+        Some(folder) => Ok((read_prepared(folder, &vocabulary, score)?, Tally::default())),
+        None => {
+            let options = PrepareOptions {
+                tokenizer: vocabulary.clone(),
+                seq_len,
+                reading: reading.clone(),
+                ..PrepareOptions::default()
+            };
+            read_files(source, &options, score)
+        }
+    };
+    if any.longest_context() > any.loaded.architecture.context() {
+        let mut longest = 0;
+        read(any.longest_context(), &mut |sequences| {
+            longest = sequences.iter().map(Vec::len).fold(longest, usize::max);
+            Ok(())
+        })?;
+        any = any.reaching(model, longest)?;
+    }
+    let any = any.within_learned_context();
     let (model, _) = any.into_model(device)?;
     let (mut sum, mut tokens, mut bytes) = (0.0, 0, 0);
     let mut score = |sequences: Vec<Vec<u32>>| {
@@ -81,16 +103,7 @@ pub(super) fn measure(model: &ModelArgs, source: &Path, reading: Reading, device
         (tokens, bytes) = (tokens + count, bytes + vocabulary.text_len(learned.copied()));
         Ok(())
     };
-    let options = PrepareOptions {
-        tokenizer: vocabulary.clone(),
-        seq_len: model.context(),
-        reading,
-        ..PrepareOptions::default()
-    };
-    let documents = match prepared(&[source.to_owned()]) {
-        Some(folder) => read_prepared(folder, &vocabulary, &mut score)?,
-        None => read_files(source, &options, &mut score)?,
-    };
+    let (documents, left_out) = read(model.context(), &mut score)?;
     if tokens == 0 {
         return Err(usage(format!(
             "{} has no token to predict; name a longer text",
@@ -101,14 +114,16 @@ pub(super) fn measure(model: &ModelArgs, source: &Path, reading: Reading, device
     let bits = bits_per_byte(loss, tokens, bytes);
     if json {
         return print_json(
-            &json!({"loss": loss, "perplexity": loss.exp(), "bits_per_byte": bits, "tokens": tokens, "documents": documents}),
+            &json!({"loss": loss, "perplexity": loss.exp(), "bits_per_byte": bits, "tokens": tokens, "documents": documents,
+                "left_out": left_out.total(), "left_out_reasons": left_out}),
         );
     }
     println!(
-        "loss {loss:.4} nats per token (perplexity {:.2}, {bits:.4} bits per byte) on {} that a run would learn of {}",
+        "loss {loss:.4} nats per token (perplexity {:.2}, {bits:.4} bits per byte) on {} that a run would learn of {}{}",
         loss.exp(),
         count(tokens as u64, "token"),
-        count(documents, "document")
+        count(documents, "document"),
+        left_out_in_words(&left_out)
     );
     Ok(())
 }
@@ -133,13 +148,10 @@ fn read_prepared(folder: &Path, vocabulary: &Vocabulary, score: Score<'_>) -> Re
     Ok(manifest.documents)
 }
 
-/// Reads a file, a folder or a URL. Returns its number of documents.
-fn read_files(source: &Path, options: &PrepareOptions, score: Score<'_>) -> Result<u64> {
+/// Reads a file, a folder or a URL. Returns the number of its documents that were read, and the others.
+fn read_files(source: &Path, options: &PrepareOptions, score: Score<'_>) -> Result<(u64, Tally)> {
     let read = datasets::prepare::read_test_set(&[source.to_owned()], options, score);
     let (documents, report) =
         read.map_err(|error| error.downcast::<PrepareError>().map_or_else(|other| other, usage))?;
-    if !report.skipped.is_empty() {
-        tracing::warn!("not used as text: {}", report.skipped);
-    }
-    Ok(documents)
+    Ok((documents, report.skipped))
 }

@@ -105,6 +105,7 @@ impl TaskScorer {
             round,
             scorer: task.scorer.to_string(),
             accuracy: Accuracy { right, questions },
+            left_out_reasons: task.left_out.0.clone(),
         }))
     }
 }
