@@ -95,7 +95,7 @@ pub use data::{ReadBlock, ReadSetBlock};
 pub use dial::DialError;
 pub use door::{Access, Admission};
 pub(crate) use frames::FRAME_HEADER;
-pub use https::{authorities, proxy_for};
+pub use https::{authorities, dns_resolver, proxy_for};
 pub use obstacle::Obstacle;
 pub use pace::Pace;
 pub(crate) use pace::keeps_pace;

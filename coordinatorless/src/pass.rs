@@ -150,7 +150,7 @@ impl Refusal {
             Self::Expired => "the pass has expired",
             Self::UsedUp => "all seats of the pass are taken",
             Self::Withdrawn => "the members have barred the pass",
-            Self::Removed => "the members have removed this peer from their private run",
+            Self::Removed => "the members have removed this peer from their run",
         }
     }
 }

@@ -11,13 +11,14 @@ use coordinatorless::types::PeerId;
 /// A word with at least so many digits means an id, even if a member has taken it as its name.
 const ID_DIGITS: usize = 8;
 
-/// Returns the ids that a run's `settings` name, and those of the present and former members in `chain`.
+/// Returns the ids that a run's `settings` name, and those of the present and former members and the applicants in `chain`.
 pub fn known_ids(settings: &RunConfig, chain: Option<&ChainState>) -> Vec<PeerId> {
     let steering = settings.to_typed().steering;
     let mut ids = [steering.stewards, steering.inviters, steering.barred].concat();
     ids.extend(settings.genesis.iter().map(|founder| founder.id));
     if let Some(chain) = chain {
         ids.extend(chain.active().chain(chain.ledger.accounts().map(|account| account.id)));
+        ids.extend(chain.strangers.waiting());
     }
     ids
 }

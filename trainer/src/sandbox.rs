@@ -37,6 +37,9 @@ pub fn serve_if_asked() {
     if !std::env::args_os().skip(1).eq([ARGUMENT]) {
         return;
     }
+    // A service manager or a cluster may signal all processes of a peer, which needs its sandbox until it has stopped.
+    // SAFETY: `signal` takes plain numbers.
+    unsafe { libc::signal(libc::SIGTERM, libc::SIG_IGN) };
     #[cfg(target_os = "linux")]
     confine::close_inherited_files();
     let Ok(mut socket) = io::stdin().as_fd().try_clone_to_owned().map(File::from) else {

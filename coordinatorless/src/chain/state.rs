@@ -254,6 +254,10 @@ impl ChainState {
     /// # Errors
     /// The reason why it cannot pass, in words for users.
     pub fn check_amendment(&self, config: &RunConfig, amendment: &Amendment) -> Result<RunConfig, String> {
+        // The check of a record lacks this condition, so that stored records stay valid.
+        if amendment.is_for_other_branch(self.agreed.branch) {
+            return Err("it is a rollback for another branch of the run".to_owned());
+        }
         enactment::check_open(self.deciders(config), &self.statements, amendment)
     }
 

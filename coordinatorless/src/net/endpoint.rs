@@ -38,7 +38,7 @@ use tokio::time::{Instant, timeout};
 use super::bandwidth::{Meter, Rank};
 use super::congestion::Congestion;
 use super::door::{Door, code_of};
-use super::https::{authorities, proxy_for};
+use super::https::{authorities, dns_resolver, proxy_for};
 use super::pace::PAUSE;
 use super::reach::{is_only_private, reachable};
 use super::scope::network;
@@ -174,6 +174,7 @@ fn builder(config: &NetConfig, lookup: MemoryLookup, port: u16) -> Result<Builde
         .secret_key(SecretKey::from_bytes(&config.secret))
         .crypto_provider(super::dial::crypto_provider())
         .transport_config(transport)
+        .dns_resolver(dns_resolver())
         .address_lookup(lookup);
     let bound = match config.bind {
         Some(address) => builder

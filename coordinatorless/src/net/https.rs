@@ -1,9 +1,10 @@
-//! How this machine reaches relays and web servers: the certificates that it trusts, and its proxy.
+//! How this machine reaches relays and web servers: the certificates that it trusts, its resolver of names, and its proxy.
 
 use std::net::IpAddr;
 use std::sync::Once;
 
 use hyper_util::client::proxy::matcher::Matcher;
+use iroh::dns::{DnsResolver, FallbackMode};
 use iroh_relay::tls::CaTlsConfig;
 use url::Url;
 
@@ -19,6 +20,13 @@ pub fn authorities() -> CaTlsConfig {
         );
     }
     CaTlsConfig::embedded().with_extra_roots(system.certs)
+}
+
+/// Returns a resolver that asks this system's name servers. iroh's own asks public ones too after a failure, and so shows them
+/// this machine's address and the name of its relay.
+pub fn dns_resolver() -> DnsResolver {
+    let builder = DnsResolver::builder().with_system_defaults();
+    builder.with_fallback_mode(FallbackMode::IfSystemEmpty).build()
 }
 
 /// Returns the HTTP proxy for a relay, by the variables `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY`. A

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use coordinatorless::chain::charter::Restore;
+use coordinatorless::chain::sets;
 use coordinatorless::config::RunConfig;
 use coordinatorless::config::steering::keys;
 use coordinatorless::names::Names;
@@ -48,6 +49,9 @@ pub struct Motion {
     pub reason: String,
     pub changes: Vec<SettingChange>,
     pub restore: Option<RestoredModel>,
+    /// What follows from an open amendment without being named in it, one sentence each.
+    #[serde(default)]
+    pub consequences: Vec<String>,
 }
 
 /// A setting before and after an amendment, with its values in TOML. `None`: the run has no such setting.
@@ -179,6 +183,7 @@ impl Motion {
             author,
             reason: reason.to_owned(),
             changes: set.iter().map(change).collect(),
+            consequences: Vec::new(),
             restore: restore.map(|restore| RestoredModel {
                 round: restore.round.0,
                 model_root: restore.model_root,
@@ -189,9 +194,7 @@ impl Motion {
 
     /// Whether the amendment appends a portion to a streamed text.
     pub fn is_portion(&self) -> bool {
-        self.changes
-            .iter()
-            .any(|change| change.key.starts_with(coordinatorless::chain::sets::PORTION))
+        self.changes.iter().any(|change| change.key.starts_with(sets::PORTION))
     }
 
     /// Whether the amendment's list of validators has this key.
@@ -207,21 +210,24 @@ impl Motion {
     /// One sentence without a full stop for each thing that the amendment does.
     pub fn effects(&self) -> Vec<String> {
         let value = |value: &Option<String>| value.as_deref().map_or("none".to_owned(), shown_value);
-        let changes = self.changes.iter();
-        let changes = changes.map(
-            |one| match one.key.strip_prefix(coordinatorless::chain::sets::KEEP_PORTIONS) {
-                Some(set) => format!(
+        let changes = self.changes.iter().map(|one| {
+            if let Some(set) = one.key.strip_prefix(sets::KEEP_PORTIONS) {
+                format!(
                     "drop all portions of {} after number {}",
                     printable(set),
                     value(&one.new)
-                ),
-                None => format!("{} from {} to {}", one.key, value(&one.old), value(&one.new)),
-            },
-        );
+                )
+            } else if let Some(set) = one.key.strip_prefix(sets::SET) {
+                format!("add the set {}", printable(set))
+            } else {
+                format!("{} from {} to {}", one.key, value(&one.old), value(&one.new))
+            }
+        });
+        let consequences = self.consequences.iter().map(|line| printable(line));
         let restore = self
             .restore
             .map(|old| format!("back to the model after round {}", old.round));
-        restore.into_iter().chain(changes).collect()
+        restore.into_iter().chain(changes).chain(consequences).collect()
     }
 
     /// The effects and the reason in one line.
@@ -234,9 +240,11 @@ impl OpenAmendment {
     /// Says who has voted how, and what follows. Everybody may read this.
     pub fn votes_in_words(&self) -> String {
         let [yes, no, needed] = [self.yes, self.no, self.needed].map(|share| 100.0 * share);
-        let mut sentences = vec![format!(
-            "{yes:.0}% yes and {no:.0}% no; it needs more than {needed:.0}%."
-        )];
+        let needed = match self.needed == 2.0 / 3.0 {
+            true => "two thirds".to_owned(),
+            false => format!("{needed:.0}%"),
+        };
+        let mut sentences = vec![format!("{yes:.0}% yes and {no:.0}% no; it needs more than {needed}.")];
         sentences.extend(self.tally.voters());
         sentences.extend(ballots_in_words(&self.awaited));
         sentences.extend(self.tally.prospect(self.earliest));

@@ -41,6 +41,13 @@ pub fn keep_pass(dir: &PeerDir, text: &str) -> Result<String> {
     Ok(ticket.to_string())
 }
 
+/// # Errors
+/// The disk fails.
+pub fn forget_pass(dir: &PeerDir) -> Result<()> {
+    let path = dir.path().join(FILE);
+    fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))
+}
+
 /// Reads the peer's pass for `run`. Passes over a damaged file with a warning, since a member needs no pass.
 ///
 /// # Errors

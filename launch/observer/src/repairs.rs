@@ -4,6 +4,7 @@
 
 use std::path::Path;
 
+use coordinatorless::chain::amendments::without_branch;
 use coordinatorless::chain::charter::{Charter, Passed};
 use coordinatorless::config::RunConfig;
 
@@ -33,7 +34,7 @@ pub(crate) fn of_charter(charter: &Charter, first: &RunConfig) -> Option<String>
 }
 
 fn is_repair(reason: &str) -> bool {
-    [FIRST_ATTEMPT, SECOND_ATTEMPT, GIVEN_UP].contains(&reason)
+    [FIRST_ATTEMPT, SECOND_ATTEMPT, GIVEN_UP].contains(&without_branch(reason))
 }
 
 fn in_words(repairs: impl Iterator<Item = (u64, Motion)>) -> Option<String> {

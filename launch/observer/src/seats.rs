@@ -2,16 +2,24 @@
 
 use coordinatorless::chain::ChainState;
 use coordinatorless::config::RunConfig;
+use coordinatorless::types::PeerId;
 use serde::{Deserialize, Serialize};
 
+use crate::names::short_ids;
 use crate::output::count;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The most applicants that are named.
+const NAMED: usize = 32;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seats {
     pub max_members: usize,
     pub free: usize,
     /// The applicants in the queue.
     pub waiting: usize,
+    /// The first of them.
+    #[serde(default)]
+    pub queue: Vec<PeerId>,
 }
 
 impl Seats {
@@ -22,14 +30,20 @@ impl Seats {
             max_members: run.seats(),
             free: run.free_seats(),
             waiting: chain.strangers.queue_length(),
+            queue: chain.strangers.waiting().take(NAMED).collect(),
         })
     }
 
     pub fn in_words(&self) -> String {
         let queue = match self.waiting {
-            0 if self.free == 0 => " A newcomer waits in a queue.".to_owned(),
+            0 if self.free == 0 => " Its queue is empty, and a newcomer would wait there.".to_owned(),
             0 => String::new(),
-            waiting => format!(" Its queue has {}.", count(waiting as u64, "applicant")),
+            waiting => format!(
+                " Its queue has {}: {}{}.",
+                count(waiting as u64, "applicant"),
+                short_ids(self.queue.iter().copied()),
+                if waiting > self.queue.len() { ", …" } else { "" }
+            ),
         };
         format!(
             "The run has room for {}, and has {}.{queue}",

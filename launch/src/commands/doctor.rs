@@ -325,7 +325,7 @@ fn check_network(relays: &[Arc<RelayConfig>]) -> Result<Check> {
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (tcp, udp) = runtime.block_on(async {
-        let dns = DnsResolver::new();
+        let dns = coordinatorless::net::dns_resolver();
         let tcp = relays.iter().map(|relay| register(relay, &dns).boxed_local());
         let with_udp = relays
             .iter()

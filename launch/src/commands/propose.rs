@@ -1,7 +1,8 @@
 //! `murmur propose`: writes an amendment, shows what it would change, and gives it to the running peer.
 
-mod consequences;
 mod named;
+#[cfg(test)]
+mod tests;
 mod text;
 mod values;
 
@@ -14,11 +15,11 @@ use observer::amendments::{Amendments, Motion};
 use observer::names::named;
 use observer::output::usage;
 
-use self::consequences::Change;
 use self::text::TextArgs;
 use super::vote::{Signer, SignerArgs, vote_with_all};
 use crate::ids::known_ids;
 use crate::peer::attendance::confirm;
+use crate::peer::steering::consequences::Change;
 use crate::peer::steering::ready;
 
 #[derive(Debug, Args)]
@@ -29,7 +30,7 @@ pub struct ProposeArgs {
     /// Bar this member or pass, besides those that are barred already. A member keeps its points. Repeat it for several.
     #[arg(long, value_name = "ID")]
     bar: Vec<String>,
-    /// End the run with the model that it has when the amendment passes. All points then become final.
+    /// End the run with the model that it has when the amendment passes, or with that of --restore. All points then become final.
     #[arg(long)]
     end: bool,
     /// Go back to the model after this round, which must have a snapshot. All points stay.
@@ -72,19 +73,29 @@ pub fn run(args: &ProposeArgs) -> Result<()> {
     let present = chain.settings(first);
     let members = known_ids(&present, Some(chain));
     let mut amendment = Amendment::new(chain.view(first), author, args.reason.trim().to_owned());
+    if args.end && args.restore == Some(0) {
+        return Err(usage(
+            "--restore 0 with --end would end the run without any training in its model; name a later round, or leave one of them out",
+        ));
+    }
     let mut set = values::read(&named::with_ids(&args.sets, &signer)?, &present, &members)?;
     let barred = args.bar.iter().map(|word| named::with_id(word, &signer));
     values::add_barred(&mut set, &barred.collect::<Result<Vec<_>>>()?, &present, &members)?;
+    if let Some(round) = args.restore {
+        amendment.go_back(
+            chain.view(first),
+            ready::model_after(Round(round), first, chain, &signer.store)?,
+        );
+    }
     if args.end {
-        values::add_end(&mut set, chain.model_tokens())?;
+        values::add_end(
+            &mut set,
+            amendment.restore.map_or(chain.model_tokens(), |old| old.tokens),
+        )?;
     }
     values::add_micro_batch(&mut set, first);
     set.extend(text.set);
     amendment.set = set.into_iter().collect();
-    amendment.restore = args
-        .restore
-        .map(|round| ready::model_after(Round(round), first, chain, &signer.store))
-        .transpose()?;
     amendment.earliest = amendment.earliest.max(Round(args.earliest.unwrap_or(0)));
     if amendment.earliest > amendment.expires {
         return Err(usage(format!(
@@ -102,24 +113,24 @@ pub fn run(args: &ProposeArgs) -> Result<()> {
     signer.outbox.supersede_own(&mut amendment);
     let amended = ready::check(first, chain, &amendment, &signer.store, dir).context("this amendment is refused")?;
     let id = amendment.id();
-    let motion = Motion::new(
+    let mut motion = Motion::new(
         (id, author, &amendment.reason),
         &amendment.set,
         amendment.restore,
         &present,
     );
-    let mut lines = motion.effects();
-    lines.extend(text.lines);
     let change = Change {
         chain,
         amendment: &amendment,
         old: &present,
         new: &amended,
     };
-    lines.extend(change.consequences()?);
+    motion.consequences = change.consequences()?;
+    let mut lines = motion.effects();
+    lines.extend(text.duty);
     lines.extend(replaced.map(|open| format!("it replaces your amendment {}", open.motion.id.short())));
     if open.iter().any(|open| open.motion.author != author) {
-        lines.push("if it passes, the open amendments of other members lapse".to_owned());
+        lines.push("if it passes, the open amendments of other members lapse, apart from bars".to_owned());
     }
     eprintln!("Amendment {} to the run {}:", id.short(), first.name);
     let names = Names::read(dir.path());

@@ -50,7 +50,7 @@ impl Task {
             return Ok(Self {
                 benchmark: None,
                 shortened: 0,
- unread,
+                unread,
                 questions,
             });
         };
@@ -64,7 +64,7 @@ impl Task {
         Ok(Self {
             benchmark: Some(name),
             shortened: 0,
- unread,
+            unread,
             questions: records.iter().map(question).collect::<Result<_>>()?,
         })
     }
@@ -319,7 +319,9 @@ mod tests {
         let refusal = |ignored: &[&str]| {
             let ignored = Vec::from_iter(ignored.iter().map(|name| name.to_string()));
             let task = read("a.jsonl", &record.to_string()).unwrap();
-            task.ignoring(&ignored, Path::new("a")).err().map(|error| error.to_string())
+            task.ignoring(&ignored, Path::new("a"))
+                .err()
+                .map(|error| error.to_string())
         };
         assert!(refusal(&[]).unwrap().contains(r#"["article", "ctx"]"#));
         assert!(refusal(&["ctx"]).unwrap().contains(r#"["article"]"#));

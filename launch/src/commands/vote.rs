@@ -27,7 +27,9 @@ use observer::stored_state::present_state;
 use observer::tally::Outcome;
 use serde_json::json;
 
+use crate::peer::attendance::{confirm, is_interactive};
 use crate::peer::duty;
+use crate::peer::steering::consequences::ENDS_THE_RUN;
 use crate::peer::steering::withdrawal::withdrawal_of;
 
 /// How long a peer may take to read its outbox.
@@ -370,7 +372,14 @@ pub fn run(args: &VoteArgs) -> Result<()> {
     }
     signer.must_have_vote(id)?;
     if args.vote == Vote::Yes {
+        let (effects, names) = (open.motion.effects(), Names::read(signer.dir.path()));
+        eprintln!("Amendment {}:", id.short());
+        effects.iter().for_each(|line| eprintln!("  {}", named(line, &names)));
         signer.warn_of_duty(&open.motion);
+        let asks = effects.iter().any(|line| line == ENDS_THE_RUN) && is_interactive();
+        if asks && !confirm("Vote to end the run?", "run this command at a terminal")? {
+            bail!("nothing was voted");
+        }
     }
     signer.vote(id, args.vote == Vote::Yes)?;
     vote_with_all(&others, id, args.vote == Vote::Yes);

@@ -98,11 +98,15 @@ fn config_of(folder: &Path) -> Option<Value> {
 pub fn longest_context(folder: &Path) -> Option<usize> {
     let config = config_of(folder)?;
     let of_text = config.get("text_config").unwrap_or(&config);
-    let rope = ["rope_parameters", "rope_scaling"].iter().find_map(|key| of_text.get(key));
-    let original = rope.filter(|rope| rope["long_factor"] != rope["short_factor"]).and_then(|rope| {
-        let mut places = [rope, of_text].into_iter();
-        places.find_map(|place| place["original_max_position_embeddings"].as_u64())
-    });
+    let rope = ["rope_parameters", "rope_scaling"]
+        .iter()
+        .find_map(|key| of_text.get(key));
+    let original = rope
+        .filter(|rope| rope["long_factor"] != rope["short_factor"])
+        .and_then(|rope| {
+            let mut places = [rope, of_text].into_iter();
+            places.find_map(|place| place["original_max_position_embeddings"].as_u64())
+        });
     let keys = [
         "/text_config/max_position_embeddings",
         "/max_position_embeddings",

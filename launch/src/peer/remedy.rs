@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use coordinatorless::chain::ChainState;
-use coordinatorless::chain::amendments::Amendment;
+use coordinatorless::chain::amendments::{Amendment, without_branch};
 use coordinatorless::chain::charter::{Charter, Passed, Restore};
 use coordinatorless::chain::sets::is_portion;
 use coordinatorless::config::RunConfig;
@@ -40,7 +40,8 @@ pub fn remedy(chain: &ChainState, first: &RunConfig, author: PeerId, restore: Re
         None => (GIVEN_UP, vec![(keys::PAUSED.to_owned(), true.to_string())]),
     };
     let mut amendment = Amendment::new(chain.view(first), author, reason.to_owned());
-    (amendment.set, amendment.restore) = (set, Some(restore));
+    amendment.set = set;
+    amendment.go_back(chain.view(first), restore);
     amendment
 }
 
@@ -56,7 +57,11 @@ pub fn restored_by(amendment: &Amendment, chain: &ChainState, first: &RunConfig)
 fn failures(passed: &[Passed], good: Round) -> usize {
     let last = passed.iter().rfind(|one| !is_portion(&one.set));
     let last = last.filter(|last| good.0 < last.round.0.saturating_add(HOLDS));
-    let attempt = last.and_then(|last| ATTEMPTS.iter().position(|(reason, _)| last.reason == *reason));
+    let attempt = last.and_then(|last| {
+        ATTEMPTS
+            .iter()
+            .position(|(reason, _)| without_branch(&last.reason) == *reason)
+    });
     attempt.map_or(0, |at| at + 1)
 }
 
@@ -72,7 +77,9 @@ fn lower_rates(good: &RunConfig, present: &RunConfig, divisor: f64) -> Vec<(Stri
 
 /// Returns the amendment with which self-repair has paused the run, if nobody has amended the run since.
 pub fn pause(charter: &Charter) -> Option<&Passed> {
-    charter.last_change().filter(|last| last.reason == GIVEN_UP)
+    charter
+        .last_change()
+        .filter(|last| without_branch(&last.reason) == GIVEN_UP)
 }
 
 /// Explains that pause to the user. `dir` is the peer's directory, quoted for a shell.

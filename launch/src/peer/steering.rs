@@ -1,7 +1,10 @@
 //! This peer's part in amendments. It sends what its user has put into the outbox, votes by hand or by following
-//! stewards or for a repair, more text or its own seat once it is ready, and writes `amendments.json`.
+//! stewards or for a repair, more text, a lapsed bar or its own seat once it is ready, and writes `amendments.json`.
 
+mod bars;
+pub(crate) mod consequences;
 mod expected;
+mod mix_change;
 mod nomination;
 mod portions;
 mod reader;
@@ -19,6 +22,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::amendments::Ballot;
+use coordinatorless::chain::sets::is_portion;
 use coordinatorless::config::RunConfig;
 use coordinatorless::node::NodeStatus;
 use coordinatorless::protocol::{Consent, OpenAmendment as Open};
@@ -34,6 +38,7 @@ use observer::tally::Tally;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use self::consequences::Change;
 use self::nomination::Nomination;
 pub use self::repair::Repair;
 pub use self::setup::Setup;
@@ -73,6 +78,8 @@ pub struct Voter {
     checks: BTreeMap<Hash, Readiness>,
     /// The branch on which `checks` were made. A rollback's model may differ on another branch.
     checked_on: Branch,
+    /// The record after which the consequences in `shown` were found.
+    explained_after: Option<Hash>,
     /// The content of `amendments.json`.
     shown: Amendments,
     /// Whether that content is from before the start. The node hears of the amendments that are still open only later.
@@ -98,6 +105,7 @@ impl Voter {
             began: (Instant::now(), now()),
             checks: BTreeMap::new(),
             checked_on: 0,
+            explained_after: None,
             shown,
             is_stored: true,
             setup,
@@ -140,6 +148,7 @@ impl Voter {
         let repairs = repairs.unwrap_or_else(|| Ok(Vec::new()));
         let portions = self.supply.update(&self.setup, chain, &open);
         let seats = self.nomination.update(&self.setup, chain, &open);
+        let bars = bars::update(&self.setup, chain, &open);
         open.retain(|one| !withdrawal::is_withdrawal(&one.amendment, &settings));
         let steering = &chain.typed_settings(&context.config).steering;
         let mut shown = Amendments::default();
@@ -148,7 +157,7 @@ impl Voter {
         let mut plan = self
             .consent
             .plan(elapsed, &open, &shown.follows, micros(steering.wait_secs));
-        let own = repairs.iter().chain(&portions).chain(&seats);
+        let own = repairs.iter().chain(&portions).chain(&seats).chain(&bars);
         plan.extend(own.flatten().map(|id| (*id, 0)));
         self.checks.retain(|id, _| open.iter().any(|one| one.id == *id));
         if std::mem::replace(&mut self.checked_on, chain.agreed.branch) != chain.agreed.branch {
@@ -189,7 +198,8 @@ impl Voter {
             self.shown = shown;
         }
         self.is_stored = false;
-        repairs.and(portions).and(seats).map(drop)
+        self.explained_after = Some(chain.agreed.record);
+        repairs.and(portions).and(seats).and(bars).map(drop)
     }
 
     /// Votes yes if that is due and this peer is ready. Returns this peer's ballot. `followed` is the time from which
@@ -215,6 +225,7 @@ impl Voter {
             self.outbox
                 .promise(open.id, restore.model_root, open.amendment.expires)?;
         }
+        bars::note_yes(&self.setup, chain, &open.amendment)?;
         let cast = self
             .outbox
             .cast(chain.agreed.run, Ballot::new(open.id, true), &self.setup.keys);
@@ -283,12 +294,31 @@ impl Voter {
         let mut shown = OpenAmendment::default();
         let about = (open.id, amendment.author, &amendment.reason[..]);
         shown.motion = Motion::new(about, &amendment.set, amendment.restore, settings);
+        shown.motion.consequences = self.consequences(chain, settings, open).unwrap_or_default();
         (shown.earliest, shown.expires) = (amendment.earliest.0, amendment.expires.0);
         (shown.yes, shown.no, shown.needed) = (share(&voters, true), share(&voters, false), part as f64 / of as f64);
         shown.tally = Tally::of(chain, first, amendment, &open.ballots, &self.setup.keys.id());
         shown.votes_at = due.filter(|_| vote.is_none()).map(|at| self.began.1 + at as f64 / 1e6);
         (shown.vote, shown.refusal) = (vote, refusal.map(|(reason, _)| reason.clone()));
         shown
+    }
+
+    /// Returns `None` for a portion of the text, and for settings that this peer cannot train with.
+    fn consequences(&self, chain: &ChainState, old: &RunConfig, open: &Open) -> Option<Vec<String>> {
+        let known = self.shown.open.iter().find(|one| one.motion.id == open.id);
+        if let Some(known) = known.filter(|_| self.explained_after == Some(chain.agreed.record)) {
+            return Some(known.motion.consequences.clone());
+        }
+        let amendment = Some(&open.amendment).filter(|one| !is_portion(&one.set))?;
+        let new = &chain.check_amendment(&self.setup.context.config, amendment).ok()?;
+        Change {
+            chain,
+            amendment,
+            old,
+            new,
+        }
+        .consequences()
+        .ok()
     }
 
     fn passed(&self, chain: &ChainState) -> Vec<PassedAmendment> {

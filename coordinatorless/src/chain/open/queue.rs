@@ -33,6 +33,17 @@ impl Strangers {
         Some(1 + self.queue.iter().position(|(waiting, _)| waiting == id)?)
     }
 
+    /// The keys in the queue, the next one first.
+    pub fn waiting(&self) -> impl Iterator<Item = PeerId> {
+        self.queue.iter().map(|(id, _)| *id)
+    }
+
+    /// Whether a member could return only through the queue if it gave up its place now.
+    pub fn holds_scarce_place(&self, run: RunView<'_>, id: &PeerId) -> bool {
+        let is_full = !self.queue.is_empty() || run.free_seats() == 0;
+        is_full && run.is_open() && !run.is_trained() && run.members.is_active(id) && run.members.is_stranger(id)
+    }
+
     /// Whether a stranger can get a place only through the queue.
     pub(super) fn must_queue(&self, run: RunView<'_>, id: &PeerId) -> bool {
         !run.members.is_active(id) && (!self.queue.is_empty() || run.free_seats() == 0)

@@ -13,7 +13,7 @@
 //! of batches does not, so the run skips the batches that may have harmed it.
 //!
 //! **An amendment on a branch that loses** is lost with it. Its author's peer sends it again if the other branch has
-//! passed none.
+//! passed none. A rollback is the exception: its reason names its branch, and peers keep it open only there.
 
 use super::sets;
 use crate::chain::view::RunView;
@@ -28,6 +28,8 @@ use crate::wire::{Body, Canonical, Keys, Signed};
 pub const MAX_AMENDMENT: usize = 8 << 10;
 /// The most characters of a reason.
 pub const MAX_REASON: usize = 500;
+/// These words stand before the number of a rollback's branch, at the end of its reason. The first branch is not named.
+const ON_BRANCH: &str = " | only on branch ";
 /// Seconds for which an amendment may be open.
 const OPEN_SECS: u64 = 14 * 24 * 3600;
 /// The settings that an amendment may remove, since their absence has a meaning.
@@ -54,6 +56,20 @@ impl Amendment {
             expires: Round(earliest.0.saturating_add(open_rounds(run.config) / 2)),
             reason,
         }
+    }
+
+    /// Makes this amendment a rollback on the present branch. The ballots sign the reason, so they hold only there.
+    pub fn go_back(&mut self, run: RunView<'_>, restore: Restore) {
+        self.restore = Some(restore);
+        if run.agreed.branch != 0 {
+            self.reason += &format!("{ON_BRANCH}{}", run.agreed.branch);
+        }
+    }
+
+    /// Whether this amendment is a rollback that was written on another branch.
+    pub(in crate::chain) fn is_for_other_branch(&self, branch: Branch) -> bool {
+        let named = self.reason.rsplit_once(ON_BRANCH).map_or("0", |(_, number)| number);
+        self.restore.is_some() && named != branch.to_string()
     }
 
     /// Returns the message that proposes this amendment. `keys` must be the author's.
@@ -121,6 +137,11 @@ impl Amendment {
         }
         Ok(())
     }
+}
+
+/// Returns an amendment's reason as its author has given it.
+pub fn without_branch(reason: &str) -> &str {
+    reason.rsplit_once(ON_BRANCH).map_or(reason, |(given, _)| given)
 }
 
 impl Ballot {

@@ -155,6 +155,8 @@ impl Pool {
         let id = message.signer;
         let change = match message.body.clone() {
             Body::Join(join) => Change::Join(Box::new(join), id, message.signature),
+            // The member keeps its place until it is evicted, as it would after a crash.
+            Body::Leave(_) if ctx.chain.strangers.holds_scarce_place(ctx.view(), &id) => return,
             Body::Leave(leave) => Change::Leave(leave, id, message.signature),
             _ => return,
         };

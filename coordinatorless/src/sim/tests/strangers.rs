@@ -74,3 +74,24 @@ fn a_stranger_is_tested_when_it_asks_and_returns_without_a_test() {
     let last = states.last().unwrap();
     assert!(last.member(&id(3)).unwrap().worked_in(last.agreed.round));
 }
+
+#[test]
+fn a_stranger_that_signs_off_keeps_its_place_in_a_full_run_as_long_as_after_a_crash() {
+    let rounds_with_place = |away: &str| {
+        let run = play(&format!(
+            "validators = [0, 1, 2]\nmax_members = 4\npeers = 5\nrounds = 60\nfaults = [{{ at_secs = 10.0, peers = [3], kind = \"join\" }}, \
+             {{ at_secs = 40.0, peers = [4], kind = \"join\" }}, {{ at_secs = 90.0, peers = [3], kind = \"{away}\" }}]"
+        ));
+        let states = states(&run);
+        assert!(
+            states.last().unwrap().is_active(&id(4)),
+            "the place goes to the queue in the end"
+        );
+        let absences = states
+            .iter()
+            .filter_map(|state| state.member(&id(3)).filter(|one| one.is_active()));
+        absences.map(|member| member.missed_rounds).max()
+    };
+    assert!(rounds_with_place("crash") >= Some(2));
+    assert_eq!(rounds_with_place("leave"), rounds_with_place("crash"));
+}

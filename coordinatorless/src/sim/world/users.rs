@@ -47,7 +47,10 @@ impl Users {
 /// Returns the round in which the planned amendment with this number has passed. Its reason is the number.
 fn passed_in(chain: &ChainState, number: usize) -> Option<Round> {
     let charter = &chain.charter;
-    let passed = charter.passed().iter().find(|one| one.reason == number.to_string());
+    let passed = charter
+        .passed()
+        .iter()
+        .find(|one| crate::chain::amendments::without_branch(&one.reason) == number.to_string());
     passed.map(|one| one.round)
 }
 
@@ -120,7 +123,7 @@ impl World {
             let disk = &self.peers[at].disk;
             let root = disk.records.get(&round.next())?.record.model_root;
             let tokens = disk.states.get(&round).map_or(0, |state| state.model_tokens());
-            amendment.restore = Some(Restore::new(round, root, 1, tokens));
+            amendment.go_back(self.chain(at)?.view(&self.config), Restore::new(round, root, 1, tokens));
         }
         Some(amendment)
     }
@@ -146,7 +149,9 @@ impl World {
         let consent = self.users.consents.entry((at, peer.life)).or_default();
         let followed = consent.plan(now, &open, &stewards, wait);
         for one in &open {
-            let number = one.amendment.reason.parse().unwrap_or(usize::MAX);
+            let number = crate::chain::amendments::without_branch(&one.amendment.reason)
+                .parse()
+                .unwrap_or(usize::MAX);
             let Some(planned) = self.users.script.amendments.get(number) else {
                 continue;
             };

@@ -182,7 +182,7 @@ fn systemctl(args: &[&str]) -> Result<()> {
 /// Returns the text of the unit that runs the peer in `dir`.
 ///
 /// The colon before the program's path turns off variables, so a dollar sign stands for itself. `TimeoutStopSec` gives
-/// a peer time to say goodbye to the others and to finish what it is writing.
+/// a peer time to say goodbye to the others and to finish what it is writing. `KillMode` leaves its sandbox running meanwhile.
 fn unit(program: &Path, dir: &Path, variables: &[(String, String)]) -> Result<String> {
     let (program, dir) = (word(program)?, word(dir)?);
     let mut environment = String::new();
@@ -198,6 +198,7 @@ ExecStart=:{program} join --dir {dir}
 {environment}Restart=on-failure
 RestartSec=30
 RestartPreventExitStatus={BANNED} {RUINED}
+KillMode=mixed
 TimeoutStopSec=90
 
 [Install]

@@ -242,7 +242,7 @@ fn print_own(status: &Status, outlook: Option<&Outlook>, totals: &Totals, names:
     if let Some(standing) = outlook.map(|outlook| &outlook.standing) {
         let ticket = status.ticket.as_ref().map(|_| &standing.ticket);
         let founder = ticket.and(standing.founder.as_ref());
-        let seats = standing.seats.map(|seats| seats.in_words());
+        let seats = standing.seats.as_ref().map(|seats| seats.in_words());
         for (label, text) in [
             ("place", standing.place.as_ref()),
             ("seats", seats.as_ref()),

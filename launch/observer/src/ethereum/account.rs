@@ -132,7 +132,7 @@ impl<'a> Account<'a> {
     /// # Errors
     /// The node does not answer.
     pub fn nonce(&self) -> Result<u128> {
-        let block = tag(self.node.block()?);
+        let mut block = tag(self.node.block()?);
         let nonce = outwait_lag(|| {
             if let Some(nonce) = to_positive(&self.count(&block)?) {
                 return Ok(Some(nonce));
@@ -141,8 +141,9 @@ impl<'a> Account<'a> {
             if !self.has_sent.get() && to_number(&self.count("latest")?) == Some(0) {
                 return Ok(Some(0));
             }
-            // The first transaction may be in a later block.
-            Ok(to_positive(&self.count(&tag(self.node.refresh()?))?))
+            // The first transaction may be in a later block. The next tries keep that block, since the node may never have its newest one.
+            block = tag(self.node.refresh()?);
+            Ok(None)
         })?;
         self.has_sent.set(nonce > 0);
         Ok(nonce)

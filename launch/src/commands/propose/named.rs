@@ -39,7 +39,9 @@ pub fn with_id(word: &str, signer: &Signer) -> Result<String> {
 fn replace_name(item: &str, Signer { chain, first, dir, .. }: &Signer) -> Result<String, String> {
     let known = known_ids(&chain.settings(first), Some(chain));
     let mut names = Names::read(dir.path()).all();
-    names.retain(|id, name| chain.is_active(id) && !means_none(name.as_str()));
+    names.retain(|id, name| {
+        (chain.is_active(id) || chain.strangers.place_in_queue(id).is_some()) && !means_none(name.as_str())
+    });
     let word = item.trim_matches(|c: char| "[]\"'".contains(c) || c.is_whitespace());
     let id = id_of_name(word, &names, &known)?;
     Ok(id.map_or_else(|| item.to_owned(), |id| id.to_string()))

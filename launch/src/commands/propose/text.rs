@@ -6,14 +6,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use clap::Args;
 use coordinatorless::chain::sets::{KEEP_PORTIONS, SET, STAGE};
-use coordinatorless::config::RunConfig;
 use coordinatorless::config::mix::{MAX_SETS, Mix, NOW, Weights, check_name};
 use coordinatorless::internal::is_public_url;
 use coordinatorless::notice::printable;
 use coordinatorless::types::BatchIndex;
 use datasets::PrepareOptions;
 use datasets::intake::{Demand, StreamOptions};
-use observer::output::{thousands, usage};
+use observer::output::usage;
 use toml::Value;
 
 use crate::commands::data::{ChosenText, manifest_of};
@@ -43,8 +42,8 @@ pub struct TextArgs {
 pub struct TextChange {
     /// Keys with their values in TOML.
     pub set: Vec<(String, String)>,
-    /// Its consequences, for the user.
-    pub lines: Vec<String>,
+    /// The proposer's duty for a new text.
+    pub duty: Option<String>,
 }
 
 /// Reads `NAME=N`, and returns the change that drops the set's portions after number N.
@@ -68,10 +67,7 @@ fn cut_back(mix: &Mix, written: &str) -> Result<TextChange, String> {
     })?;
     Ok(TextChange {
         set: vec![(format!("{KEEP_PORTIONS}{name}"), count.to_string())],
-        lines: vec![format!(
-            "so the set {name} keeps {count} of its {} portions",
-            kept.len()
-        )],
+        duty: None,
     })
 }
 
@@ -135,27 +131,18 @@ impl TextArgs {
                 stream: self.stream(&dir.data()),
             };
             let text = ChosenText::of(options, &self.add_text, demand, false, &dir.data()).context("--add-text")?;
-            if let Some(mark) = text.mark(name) {
-                change.set.push(mark);
-                change.lines.push(format!(
-                    "the set {name} is streamed, and the run adds further portions as it needs them"
-                ));
-            }
+            change.set.extend(text.mark(name));
             let set = text.install(&dir.data()).context("--add-text")?;
             let value = Value::try_from(set)?.to_string();
             change.set.push((format!("{SET}{name}"), value));
-            change.lines.push(format!(
-                "the set {name} has {} tokens in {}; keep this peer online, since the others fetch them from it",
-                thousands(set.sequences.saturating_mul(first.data.seq_len.into())),
+            change.duty = Some(format!(
+                "keep this peer online, since the others fetch the set from its folder {}",
                 folder(&dir.data(), set.manifest).display()
             ));
         }
         let start = self.from_batch.map_or(NOW.to_owned(), |from| from.to_string());
         let value = Value::try_from(&weights)?.to_string();
         change.set.push((format!("{STAGE}{start}"), value));
-        let (old, new) = (shares(mix.stage(from).1), shares(&weights));
-        change.lines.push(format!("so the mix goes from {old} to {new}"));
-        change.lines.extend(next_stage(&first, &mix, from));
         Ok(change)
     }
 
@@ -209,20 +196,4 @@ fn new_name<'a>(weights: &'a Weights, mix: &Mix, from: BatchIndex, adds_text: bo
         )),
         None => Ok(new.first().map(|name| name.as_str())),
     }
-}
-
-fn shares(weights: &Weights) -> String {
-    let total = f64::from(weights.values().sum::<u32>());
-    let share = |(name, weight): (&String, &u32)| format!("{name} {:.1}%", 100.0 * f64::from(*weight) / total);
-    weights.iter().map(share).collect::<Vec<_>>().join(", ")
-}
-
-/// Describes the planned stage that ends a stage from this batch.
-fn next_stage(config: &RunConfig, mix: &Mix, from: BatchIndex) -> Option<String> {
-    let (start, weights) = mix.stages().find(|(start, _)| *start > from)?;
-    Some(format!(
-        "the planned stage with {} still begins after {} tokens; to replace it, propose --mix with --from-batch {start}",
-        shares(weights),
-        thousands(mix.start_of(start).saturating_mul(config.data.seq_len.into()))
-    ))
 }

@@ -90,7 +90,7 @@ impl Budget {
 pub enum Measured {
     Losses(Box<Evaluation>),
     /// A score, and the first and the latest of all scores.
-    Answers(TaskScore, TaskCourse),
+    Answers(TaskScore, Box<TaskCourse>),
 }
 
 /// The result of an evaluation.

@@ -1,4 +1,4 @@
-//! A peer's way into a private run: its pass, and its end if the members refuse it.
+//! A peer's way into a run: its pass, and its end if the members refuse it.
 
 use std::time::Duration;
 
@@ -7,13 +7,13 @@ use coordinatorless::chain::ChainState;
 use coordinatorless::config::RunConfig;
 use coordinatorless::net::{Access, Admission, Net};
 use coordinatorless::node::{Command, NodeError, NodeStatus};
-use coordinatorless::pass::Refusal;
+use coordinatorless::pass::{Pass, Refusal};
 use coordinatorless::store::Store;
 use coordinatorless::ticket::Ticket;
 use coordinatorless::types::{PeerId, RunId};
 use coordinatorless::wire::Keys;
-use observer::output::{describe, usage};
-use observer::passes::read_pass;
+use observer::output::{describe, quoted, usage};
+use observer::passes::{forget_pass, read_pass};
 use observer::peer_dir::PeerDir;
 use observer::stored_state::newest_state;
 use tokio::sync::{mpsc, watch};
@@ -66,27 +66,70 @@ fn error_of(refusal: Refusal, message: String) -> anyhow::Error {
 /// Stops the node once the members refuse this peer, and fails with the reason.
 pub(in crate::peer) async fn leave_if_refused(
     net: Net,
+    (dir, run): (PeerDir, RunId),
     config: RunConfig,
     status: watch::Receiver<Option<NodeStatus>>,
     commands: mpsc::Sender<Command>,
 ) -> Result<()> {
-    let (mut secs, mut round) = (0, None);
+    let (mut secs, mut round, mut invitation) = (0, None, read_pass(&dir, run)?);
     while tokio::time::timeout(Duration::from_secs(1), commands.closed())
         .await
         .is_err()
     {
-        let chain = status.borrow().as_ref().map(|status| status.chain.clone());
-        let Some(chain) = chain else { continue };
+        let state = status
+            .borrow()
+            .as_ref()
+            .map(|status| (status.chain.clone(), status.is_up_to_date));
+        let Some((chain, is_up_to_date)) = state else { continue };
+        let void = invitation
+            .as_ref()
+            .and_then(|one| why_void(one.pass(), &chain, &config, net.id()));
+        if let Some(refusal) = void.filter(|_| is_up_to_date) {
+            invitation = None;
+            if let Err(error) = give_up_pass(&dir, refusal) {
+                let _ = commands.send(Command::Leave).await;
+                return Err(error);
+            }
+        }
         // The weights may be out of date while records arrive. A peer that went on alone makes its own records.
         let has_records =
             round.replace(chain.agreed.round) != Some(chain.agreed.round) && chain.authority.contested().is_none();
         let refusal = verdict(&chain, &config, net.id(), net.refusals(), &net.connected()).filter(|_| !has_records);
+        // A public run serves everybody, so only its records tell a peer of its bar.
+        let is_barred = is_up_to_date && chain.typed_settings(&config).steering.barred.contains(&net.id());
+        let refusal = refusal.or((is_barred && !chain.is_active(&net.id())).then_some(Refusal::Removed));
         secs = refusal.map_or(0, |_| secs + 1);
         if let Some(refusal) = refusal.filter(|_| secs >= REFUSED_SECS) {
             let _ = commands.send(Command::Leave).await;
             return Err(error_of(refusal, refusal.to_string()));
         }
     }
+    Ok(())
+}
+
+/// Returns why an open run will not admit the peer `me` for its pass.
+fn why_void(pass: &Pass, chain: &ChainState, config: &RunConfig, me: PeerId) -> Option<Refusal> {
+    let run = Some(chain.view(config)).filter(|run| run.is_open())?;
+    let list = chain
+        .guests
+        .passes(run)
+        .filter(|list| list.check_peer(&me) == Err(Refusal::NoPass))?;
+    list.check_pass(pass)
+        .err()
+        .or(pass.has_expired().then_some(Refusal::Expired))
+}
+
+/// Forgets a void pass, and tells the user. The peer goes on as a stranger, unless its user expects a validator's seat.
+fn give_up_pass(dir: &PeerDir, refusal: Refusal) -> Result<()> {
+    forget_pass(dir)?;
+    let reason = format!("this invitation is void, because {}", refusal.reason());
+    if dir.own_settings()?.accepts_duties {
+        return Err(usage(format!(
+            "{reason}. Ask its sender for a new line from `murmur invite --owners 1`, and join with that. To train as a stranger meanwhile: murmur join --dir {}",
+            quoted(dir.path())
+        )));
+    }
+    tracing::warn!("{reason}. This peer takes part as a stranger, which needs the entry test");
     Ok(())
 }
 

@@ -142,7 +142,13 @@ fn accompany(shared: &Shared<'_>, leave: mpsc::Sender<Command>, tasks: &mut Task
         });
     }
     tasks.spawn("keyboard", waiting::listen(lobby.clone()));
-    let refusal = admission::leave_if_refused(net.clone(), context.config.clone(), status.clone(), leave.clone());
+    let refusal = admission::leave_if_refused(
+        net.clone(),
+        (shared.peer.dir.clone(), context.run()),
+        context.config.clone(),
+        status.clone(),
+        leave.clone(),
+    );
     tasks.spawn_fallible("admission", refusal);
     // Nobody may be there to resume a lone peer or a cluster's task, and a script waits for its end.
     let grace = match machine.invocation.mode {

@@ -122,7 +122,7 @@ impl PageView {
         // A stopped peer does not know which amendments are still open.
         let open = peer.amendments.open.iter().filter(|_| may_join && peer.is_live);
         let margins = peer.outlook.as_ref().and_then(|outlook| outlook.margins);
-        let seats = peer.outlook.as_ref().and_then(|outlook| outlook.standing.seats);
+        let seats = peer.outlook.as_ref().and_then(|outlook| outlook.standing.seats.clone());
         let is_trained = peer.trained_round().is_some();
         let mut view = Self {
             may_join,

@@ -12,11 +12,13 @@ use trainer::codec::AnyCodec;
 use trainer::config::{OptimizerKind, ScheduleShape, TrainingConfig};
 use trainer::optimizer::learning_rate;
 
+use super::mix_change;
 use crate::ids::known_ids;
 use crate::peer::settings::Settings;
 use crate::run_file::codec_of;
 use crate::trainer_config::trainer_of;
 
+pub const ENDS_THE_RUN: &str = "so the run ends for good as soon as this passes";
 const K: &str = "training.compression.k";
 
 /// An amendment to the run at `chain`, with the settings before and after it.
@@ -37,6 +39,12 @@ impl Change<'_> {
             let (is_idle, why) = self.obstacle(key, &new)?;
             is_idle.then(|| format!("but {key} has no effect, because {why}"))
         }));
+        lines.extend(mix_change::consequences(
+            self.chain,
+            &self.amendment.set,
+            self.old,
+            self.new,
+        ));
         lines.extend(self.for_run(&new));
         lines.extend(self.for_members(&self.old.to_typed().steering, &self.new.to_typed().steering));
         lines.extend(self.for_validators());
@@ -142,7 +150,7 @@ impl Change<'_> {
     }
 
     /// Returns whether something keeps a setting from acting, and what. `None`: nothing can.
-    fn obstacle(&self, key: &str, training: &TrainingConfig) -> Option<(bool, &'static str)> {
+    pub(crate) fn obstacle(&self, key: &str, training: &TrainingConfig) -> Option<(bool, &'static str)> {
         let (kind, schedule, scale) = (training.optimizer.kind, &training.schedule, self.new.to_typed().scale);
         let (is_dense, is_constant) = (
             !training.compression.codec().is_sparse(),
@@ -219,9 +227,7 @@ impl Change<'_> {
             self.old.end_tokens() != self.new.end_tokens() || self.amendment.sets("training.schedule.total_tokens");
         let is_falling = is_moved && training.schedule.shape != ScheduleShape::Constant;
         match self.new.end_tokens() {
-            Some(end) if end <= self.tokens() => {
-                lines.push("so the run ends for good as soon as this passes".to_owned())
-            }
+            Some(end) if end <= self.tokens() => lines.push(ENDS_THE_RUN.to_owned()),
             Some(end) if is_falling && end < total => lines.push(format!(
                 "so the run ends after {} (end_tokens), before its schedule does",
                 count(end, "token")
@@ -305,7 +311,7 @@ impl Change<'_> {
             ),
             (
                 new.barred.contains(&self.amendment.author),
-                "so you are barred from the run yourself",
+                "so its author is barred from the run",
             ),
         ];
         let mut lines: Vec<String> = general
@@ -314,9 +320,10 @@ impl Change<'_> {
             .map(|(_, line)| (*line).to_owned())
             .collect();
         let (named, known) = (
-            [&new.stewards[..], &new.inviters, &new.barred].concat(),
+            [&new.stewards[..], &new.inviters].concat(),
             known_ids(self.old, Some(self.chain)),
         );
+        let (members, others): (Vec<PeerId>, Vec<PeerId>) = new.barred.iter().partition(|id| known.contains(id));
         let inviting = [&new.inviters[..], &new.validators].concat();
         for (ids, except, what) in [
             (&old.stewards, &new.stewards, "so these keys are no longer stewards"),
@@ -327,9 +334,14 @@ impl Change<'_> {
                 "so these keys are no longer barred, and can join again",
             ),
             (
-                &new.barred,
+                &members,
                 &old.barred,
                 "so these members are removed, and keep their points",
+            ),
+            (
+                &others,
+                &old.barred,
+                "so these passes, or keys of no known member, admit nobody any more",
             ),
             (&named, &known, "check these ids, which belong to no known member"),
         ] {
@@ -341,79 +353,5 @@ impl Change<'_> {
             lines.extend((!ids.is_empty()).then(|| format!("{what}: {}", ids.join(", "))));
         }
         lines
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use std::path::Path;
-
-    use coordinatorless::config::steering::amendable_keys;
-
-    use super::super::values;
-    use super::*;
-    use crate::run_file::RunPlan;
-
-    fn amend(file: &str, set: &str, check: impl Fn(&Change<'_>)) {
-        let mut plan = RunPlan::parse(file, &[], Path::new(".")).unwrap();
-        plan.is_private = true;
-        let old = &plan.draft().unwrap();
-        let chain = &ChainState::genesis_of(old.id(), old);
-        let mut amendment = Amendment::new(chain.view(old), PeerId::default(), String::new());
-        amendment.set = Vec::from_iter(values::read(&[set.to_owned()], old, &[]).unwrap());
-        check(&Change {
-            chain,
-            amendment: &amendment,
-            old,
-            new: &old.with(&amendment.set).unwrap(),
-        });
-    }
-
-    #[test]
-    fn an_amendment_names_its_consequences() {
-        let k = "training.compression.k=512";
-        let validated = "validators = ['self']\nopen = false";
-        for (file, set, words) in [
-            ("", "inviters=none", "becomes public"),
-            (validated, "open=true", "can fetch the model and the text"),
-            (validated, "open=true", "get no vote"),
-            ("stewards = 'self'", "stewards=none", "nobody is steward"),
-            ("", &format!("stewards={}", PeerId([7; 32])), "no known member"),
-            ("", k, "from 256 to 512 values"),
-            ("training.scale.slices_from = 2", k, "still hold 64 values"),
-            (
-                "training.optimizer.kind = 'adamw'",
-                "training.optimizer.momentum=0.5",
-                "no effect",
-            ),
-            ("", "training.optimizer.momentum=0.95", "can harm the model"),
-            ("", "end_tokens=1000", "before its schedule"),
-        ] {
-            amend(file, set, |change| {
-                let lines = change.consequences().unwrap().join("\n");
-                assert!(lines.contains(words), "{set}: {lines}");
-            });
-        }
-    }
-
-    #[test]
-    fn every_amendable_setting_always_acts_or_has_its_obstacle_named() {
-        let acting = "protocol max_quota max_contribution_bytes collect_secs fetch_secs omission_secs train_secs \
-            view_timeout_secs end_tokens grad_clip late late.beta late.outer_lr late.round embedding_lr_ratio optimizer.lr \
-            ramp weight_decay decay_tokens shape batch_sequences micro_batch mirrors";
-        amend("", "paused=true", |change| {
-            let (_, training) = trainer_of(change.new).unwrap();
-            let defined = change.new.to_typed().describe();
-            for key in amendable_keys() {
-                let acts = acting.split(' ').any(|end| key.ends_with(end))
-                    || defined.iter().any(|one| one.key == key && one.always_acts);
-                assert_eq!(
-                    acts,
-                    change.obstacle(key, &training).is_none(),
-                    "{key}: define it with `acts always`, or list it in `obstacle`"
-                );
-            }
-        });
     }
 }
