@@ -32,6 +32,7 @@ pub(crate) mod seating;
 mod serving;
 pub mod settings;
 pub(crate) mod steering;
+pub(crate) mod unpaid;
 pub(crate) mod waiting;
 
 use anyhow::Result;

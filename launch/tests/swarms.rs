@@ -1,5 +1,6 @@
 //! Several real peers. Side by side, these tests would starve one another, so they run one at a time.
 
+mod amendments;
 mod audit;
 mod demo;
 mod end;

@@ -3,10 +3,10 @@
 A seed draws the members' speeds and options, ordinary events such as rests and power cuts, and sometimes a cheat. Even
 seeds play a run among friends, and odd ones a run with validators. A story fails if the final points or their shares
 do not match the work, if false work is paid, if a peer misleads its user, or if a peer does not start again, end by
-itself, and have the common model. Each crash or cheat may cost a member one round. Several seeds are a sweep, which
-also fails if honest members lose more than 2% of their pay in all, for whatever reason.
+itself, and have the common model. Each crash or cheat may cost a member one round. Several seeds are a sweep. There a
+story may also lose the work that its peers name as unpaid, but honest members may lose at most 2% of their pay in all.
 
-The rehearsal needs root, a C and a C++ compiler, iproute2 and util-linux.
+The rehearsal needs root, a C and a C++ compiler, iproute2 and util-linux, and for a sponsor the tools of launch/contracts.
 
 Exit code: 0 passed, 1 a story or the sweep failed, 2 wrong usage, or the rehearsal itself cannot run.
 Examples:
@@ -34,6 +34,7 @@ from rehearsal import tables
 from rehearsal.computer import Computer, Failure, build_library
 from rehearsal.judge import Account, describe_loss, judge, judge_sweep
 from rehearsal.play import Play
+from rehearsal.sponsor import Tools, install_tools
 from rehearsal.story import Story, draw
 from rehearsal.work import uncounted
 from rehearsal.written import STORIES
@@ -49,6 +50,8 @@ class Job:
     # The folder with the compiled helpers, in which the story gets a folder of its own.
     home: Path
     keeps: bool
+    is_in_sweep: bool
+    tools: Tools | None
 
 
 @dataclass(frozen=True)
@@ -110,10 +113,10 @@ def rehearse(job: Job) -> Outcome:
         with far_hosts([member.line for member in story.members], folder, job.home / "wire") as hosts:
             library = job.home / "home_computer.so"
             computers = [Computer(hosts, *member, job.program, library) for member in enumerate(story.members)]
-            play = Play(story, computers)
+            play = Play(story, computers, job.tools)
             try:
                 play.perform()
-                problems, accounts = judge(computers)
+                problems, accounts = judge(computers, is_in_sweep=job.is_in_sweep)
             except Failure as failure:
                 problems = [str(failure), *(f'{one.name} says "{one.health()}"' for one in play.present())]
             missing = {one.name: uncounted(one) for one in computers if one.events}
@@ -175,12 +178,14 @@ def main(args: argparse.Namespace) -> int:
     if args.show:
         print("\n".join(map(outline, stories)))
         return PASSED
+    is_sweep = not args.story and len(stories) > 1
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     home, outcomes = Path(tempfile.mkdtemp(prefix="rehearsal-")), []
     try:
         build_wire(home)
         build_library(home)
-        jobs = [Job(story, args.program.resolve(), home, args.keep) for story in stories]
+        tools = install_tools() if any(story.has_sponsor for story in stories) else None
+        jobs = [Job(story, args.program.resolve(), home, args.keep, is_sweep, tools) for story in stories]
         with multiprocessing.Pool(min(args.jobs, len(jobs)), leave_signals_to_the_parent, maxtasksperchild=1) as pool:
             for outcome in pool.imap_unordered(rehearse, jobs):
                 outcomes.append(outcome)
@@ -191,7 +196,7 @@ def main(args: argparse.Namespace) -> int:
     finally:
         if not args.keep and all(one.code == PASSED for one in outcomes):
             shutil.rmtree(home)
-    return summarize(outcomes, is_sweep=not args.story and len(stories) > 1)
+    return summarize(outcomes, is_sweep)
 
 
 if __name__ == "__main__":

@@ -16,6 +16,9 @@ use coordinatorless::wire::Scheme;
 use observer::output::{print_json, usage};
 use observer::peer_dir::PeerDir;
 
+/// A sweep fails if its checks were off in more of its seeds.
+const MOST_UNCHECKED_PERCENT: u64 = 33;
+
 /// Arguments of `murmur-lab sim`.
 #[derive(Debug, Args)]
 pub struct SimArgs {
@@ -36,7 +39,7 @@ pub struct SimArgs {
     /// Admit only the newcomers that have a pass, which all of them get.
     #[arg(long)]
     private: bool,
-    /// Run this many seeds in a row, on all cores, and report the first that fails.
+    /// Run this many seeds in a row, on all cores, and report the first that fails. The sweep also fails if liars turn the checks off in over 33% of them.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     seeds: u64,
     /// Folder for the shortest scenario that repeats a failure.
@@ -80,7 +83,7 @@ pub fn run(args: &SimArgs) -> Result<()> {
         let began = Instant::now();
         let Seeds { passed, beyond, failed } = run_seeds_under(&conditions, &scenario, args.seeds);
         eprintln!(
-            "{}: {passed} of {} seeds from {} on passed in {:.1} s; in {beyond} of them a third of the weight came to lie",
+            "{}: {passed} of {} seeds from {} on passed in {:.1} s; in {beyond} of them the checks were off, because liars reached a third of the weight",
             scenario.name,
             args.seeds,
             scenario.seed,
@@ -88,8 +91,11 @@ pub fn run(args: &SimArgs) -> Result<()> {
         );
         match failed {
             Some(report) => (report, None),
+            None if 100 * beyond > MOST_UNCHECKED_PERCENT * passed => bail!(
+                "the checks were off in more than {MOST_UNCHECKED_PERCENT}% of the seeds, so the sweep shows too little; give the liars less weight"
+            ),
             None if args.json => {
-                return print_json(&serde_json::json!({"ok": true, "scenario": scenario.name, "seeds": passed}));
+                return print_json(&serde_json::json!({"ok": true, "scenario": scenario.name, "seeds": passed, "unchecked": beyond}));
             }
             None => return Ok(()),
         }

@@ -31,6 +31,8 @@ pub struct About {
     pub disk_bytes: u64,
     /// The upload speed that the run expects of a member, in Mbit/s.
     pub upload_mbit: Option<f64>,
+    /// The most bytes of one member's update.
+    pub update_bytes: u64,
     /// The points that an RTX 3090 earns by an hour of training, by estimate. Absent if that card cannot hold the model.
     pub usual_points_per_hour: Option<u64>,
     /// Whether the text has conversations.

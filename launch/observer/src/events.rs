@@ -155,6 +155,14 @@ pub enum Event {
         finding: String,
         round: u64,
     },
+    /// No record pays this peer for its steps in a round, or for an audit.
+    WorkLost {
+        round: u64,
+        /// The audited member, if the work was an audit.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        audited: Option<PeerId>,
+        text: String,
+    },
     /// This peer rejected a message.
     Rejected {
         /// The peer that sent or signed the message. 64 zeros stand for many strangers, which share one `count`.
@@ -219,6 +227,8 @@ pub struct TaskEval {
     pub questions: usize,
     pub right: usize,
     pub accuracy: f64,
+    /// The number of held-out conversations that give no question.
+    pub left_out: u64,
 }
 
 /// Further fields of [`Event::RoundDecided`] and [`Event::Eval`].

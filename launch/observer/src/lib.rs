@@ -20,13 +20,14 @@
 //! - [`carried`]: the points that a successor run carries over.
 //! - [`successor`]: the state in which a run hands over to a successor.
 //! - [`health`]: whether a peer works as it should, and what to do if not.
-//! - `about`: what its run trains, and what a member needs. [`pay`]: the offers of money that it knows.
+//! - `about`: what its run trains, and what a member needs.
 //! - [`amendments`]: the amendments of its run. [`tally`]: the votes on them. `repairs`: those of self-repair.
-//! - [`end`]: the end of its run. `outlook`: the way there.
+//! - [`end`]: the end of its run. `outlook`: the way there. [`pay`]: the offers of money that it knows.
 //! - `rest`: the times in which it does not work. `allowance`: the hours and the traffic that its owner allows.
 //! - [`sets`]: the data sets of its run. `held_out`: its losses on them, and the `accuracy` of its answers.
 //! - [`owners`]: the people whom its user has invited to run validators.
 //! - [`outbox`]: the amendments that its user has signed, and the ballots.
+//! - [`unpaid`]: its work that no record has paid.
 //! - [`events`]: the files in which a peer tells what it does.
 //! - `phase`: the phase of its life cycle.
 //! - [`next_steps`]: the commands for its model.
@@ -83,4 +84,5 @@ pub mod stored_state;
 pub mod successor;
 pub mod tally;
 pub mod typed;
+pub mod unpaid;
 pub mod validators;

@@ -46,7 +46,7 @@ pub fn news(event: &Event) -> Option<String> {
     let text = match event {
         Event::Started { .. } => "this peer started".to_owned(),
         Event::Stopped { reason } => format!("this peer stopped: {reason}"),
-        Event::Warning { text } => text.clone(),
+        Event::Warning { text } | Event::WorkLost { text, .. } => text.clone(),
         Event::Health(health) => health.text.clone(),
         Event::MemberJoined { peer, round, .. } => format!("{} became a member in round {round}", peer.short()),
         Event::MemberLeft { peer, .. } => format!("{} left the run", peer.short()),
@@ -85,6 +85,18 @@ pub fn news(event: &Event) -> Option<String> {
                 }
                 None => format!("{member} was banned for cheating {evidence}; it loses {points}"),
             }
+        }
+        Event::Unpaid {
+            member,
+            points: 0,
+            finding,
+            round,
+        } => {
+            format!(
+                "{} did not show its auditors {}, as after a crash",
+                member.short(),
+                withheld(finding, *round)?
+            )
         }
         Event::Unpaid {
             member,

@@ -24,6 +24,9 @@ pub struct Outlook {
     /// The last round with training, once training is complete. Later rounds only close the run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trained_round: Option<u64>,
+    /// Whether the records have the run's end. Absent if they do not.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_ended: bool,
     pub final_points: u64,
     /// Points that are not final yet, and the reason.
     pub waiting_points: u64,
@@ -84,12 +87,13 @@ impl Outlook {
                 .idle_after()
                 .filter(|_| chain.is_trained(config))
                 .map(|round| round.0),
+            has_ended: chain.has_ended(config),
             final_points: points(Account::final_points),
             waiting_points,
             waiting_reason: account
                 .filter(|_| waiting_points > 0)
                 .map(|account| why_waiting(chain, config, account)),
-            standing: Standing::of(chain, config, place),
+            standing: Standing::of(chain, config, me, place),
             ..Self::default()
         }
     }

@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use crate::about::About;
 use crate::ethereum::{Chain, Token, cost};
+use crate::outlook::Outlook;
 
 /// An offer in words, for members and visitors. The token's symbol is a member's text, so it must stay text in a page.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -33,7 +34,9 @@ impl Pay {
     pub(crate) fn of(offer: &AnnouncedOffer, dir: &Path) -> Self {
         let token = Token::of(offer);
         let (amount, price) = (token.amount(offer.amount), token.price(offer.price));
+        let is_trained = Outlook::read(dir).is_some_and(|outlook| outlook.trained_round.is_some());
         let hour = usual_hour(dir, offer.price, offer.amount)
+            .filter(|_| !is_trained)
             .map(|money| format!(" An hour of an RTX 3090 earns up to {}.", token.amount(money)));
         Self {
             text: format!("{amount} offered, at {price}.{}", hour.unwrap_or_default()),

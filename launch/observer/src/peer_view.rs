@@ -166,7 +166,11 @@ impl PeerView {
             return (format!("This peer {}", self.before_status()), false);
         };
         if let Some(ended) = &self.ended {
-            return (ended.in_words(), ended.ruin.is_some());
+            let serving = match self.is_live && ended.serves_until.is_some_and(|until| until as f64 > now) {
+                true => " Keep this validator running, because it still serves members that have missed the end.",
+                false => "",
+            };
+            return (ended.in_words() + serving, ended.ruin.is_some());
         }
         match &status.health {
             Some(health) => (
@@ -182,6 +186,18 @@ impl PeerView {
                 (text, false)
             }
         }
+    }
+
+    /// Says whether the run can do without this peer, and what a break costs it.
+    pub fn copies(&self) -> Option<String> {
+        let (status, outlook) = (self.status.as_ref()?, self.outlook.as_ref()?);
+        let own = status.members.iter().find(|member| member.id == status.me.id);
+        let votes = own.map_or(0.0, |own| own.weight);
+        let text = outlook.text?.in_words(votes, outlook.standing.validators.is_some());
+        Some(match &outlook.standing.cost_of_a_break {
+            Some(cost) => format!("{text}. {cost}"),
+            None => text,
+        })
     }
 
     /// Returns the commands for the model, if the run has ended and this peer has a usable one.

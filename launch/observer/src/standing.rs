@@ -2,8 +2,10 @@
 
 use coordinatorless::chain::ChainState;
 use coordinatorless::config::RunConfig;
+use coordinatorless::types::PeerId;
 use serde::{Deserialize, Serialize};
 
+use crate::output::count;
 use crate::place::Place;
 use crate::seats::Seats;
 
@@ -24,6 +26,9 @@ pub struct Standing {
     /// This peer's place in the queue of a full run, from 1 on.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub queue_place: Option<usize>,
+    /// Says what this peer loses in a full run if it stops.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cost_of_a_break: Option<String>,
     /// Says when this peer's work counts and votes. Absent unless it is a newcomer in an open run.
     pub place: Option<String>,
     /// Names the validators, and says what the run survives. Absent in a run without any.
@@ -32,7 +37,7 @@ pub struct Standing {
 }
 
 impl Standing {
-    pub fn of(chain: &ChainState, config: &RunConfig, place: Place) -> Self {
+    pub fn of(chain: &ChainState, config: &RunConfig, me: &PeerId, place: Place) -> Self {
         Self {
             is_open: chain.view(config).is_open(),
             ticket: ticket(chain, config).to_owned(),
@@ -41,9 +46,19 @@ impl Standing {
             entry_test: place.entry_test(),
             seats: Seats::of(chain, config),
             queue_place: place.in_queue(),
+            cost_of_a_break: cost_of_a_break(chain, config, me, place),
             place: place.in_words(),
         }
     }
+}
+
+fn cost_of_a_break(chain: &ChainState, config: &RunConfig, me: &PeerId, place: Place) -> Option<String> {
+    if place.in_queue().is_some() {
+        return Some("This peer loses its place in the queue if it misses an entry test.".to_owned());
+    }
+    let rounds = count(config.membership.evict_after_rounds, "round");
+    let is_at_risk = chain.strangers.holds_scarce_place(chain.view(config), me);
+    is_at_risk.then(|| format!("The run is full, so this peer must wait for a new seat after a break of {rounds}."))
 }
 
 fn ticket(chain: &ChainState, config: &RunConfig) -> &'static str {

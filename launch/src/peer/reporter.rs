@@ -11,7 +11,7 @@ use coordinatorless::node::{Lobby, NodeStatus, Straggler};
 use coordinatorless::notice::Notice;
 use coordinatorless::store::Store;
 use coordinatorless::ticket::PeerAddr;
-use coordinatorless::types::{Finding, Hash, PeerId, Round, RunId, SignedVerdict};
+use coordinatorless::types::{Finding, Hash, PeerId, Record, Round, RunId, SignedVerdict};
 use observer::about::RunNotice;
 use observer::amendments::AmendmentEvent;
 use observer::commands::invite::guest_options;
@@ -30,6 +30,7 @@ use observer::place::{Intent, Place};
 use observer::sets::SetEval;
 use observer::standing::Standing;
 use observer::stored_state::newest_state;
+use observer::unpaid::Work;
 use observer::validators::{KEEPS_ITS_VOTE, Margins};
 use tokio::sync::{mpsc, watch};
 use trainer::eval::HeldOut;
@@ -70,6 +71,7 @@ use super::lifecycle::phase::Role;
 use super::lifecycle::shared::Shared;
 use super::seating::Host;
 use super::serving::Serving;
+use crate::peer::unpaid::Unpaid;
 use crate::run_file::StepBounds;
 
 pub struct Reporter {
@@ -96,6 +98,9 @@ pub struct Reporter {
     intent: Intent,
     lobby: Lobby,
     losses: Losses,
+    unpaid: Unpaid,
+    /// The last round that has counted this peer's work.
+    last_paid: u64,
     /// Whether the ticket was printed. Only the creator of a run prints one.
     ticket_printed: bool,
     host: Host,
@@ -150,6 +155,10 @@ impl Reporter {
             Role::Server | Role::Standby => Intent::Serve,
         };
         let former = Status::read(dir.path());
+        let mut members = former.iter().flat_map(|former| &former.members);
+        let last_paid = members
+            .find(|one| one.id == shared.peer.keys.id())
+            .and_then(|me| me.last_round);
         Self {
             run: context.run(),
             stopped_at: former.as_ref().map(|former| (former.round, former.model_root)),
@@ -187,6 +196,8 @@ impl Reporter {
             intent,
             lobby: shared.lobby.clone(),
             losses: shared.losses.clone(),
+            unpaid: shared.unpaid.clone(),
+            last_paid: last_paid.unwrap_or(0),
             traffic: (0, 0),
             reported_traffic: (0, 0),
             last_round_at: Instant::now(),
@@ -271,6 +282,10 @@ impl Reporter {
         }
         let last = status.borrow().clone();
         if let Some(last) = last {
+            if last.chain.has_ended(&self.context.config) {
+                self.settle_work(last.chain.agreed.round.0, 0);
+            }
+            self.tell_losses(self.unpaid.stop());
             self.status(&last, None).await;
         }
         self.progress.stage("");
@@ -288,6 +303,7 @@ impl Reporter {
                     questions: score.accuracy.questions,
                     right: score.accuracy.right,
                     accuracy: score.accuracy.share(),
+                    left_out: score.left_out_reasons.values().sum(),
                 }));
             }
         }
@@ -452,7 +468,12 @@ impl Reporter {
             Notice::Regrouped { branch, round, survivors } => {
                 self.tell(Event::Regrouped { branch, round: round.0, survivors });
             }
-            Notice::Switched { from, to, fork } => self.warn(format!("switched from branch {from} to branch {to}, which has more votes; the rounds after {fork} are replaced")),
+            Notice::Switched { from, to, fork } => {
+                self.warn(format!("switched from branch {from} to branch {to}, which has more votes; the rounds after {fork} are replaced"));
+                if self.last_paid > fork.0 {
+                    self.tell_losses(self.unpaid.discard(from, fork));
+                }
+            }
             Notice::PermanentSplit { fork, .. } if !self.context.config.to_typed().steering.validators.is_empty() => {
                 self.warn(format!(
                     "found a second history, which the validators of round {fork} have signed too. So a third or more of them have lied, or their keys were copied. This peer keeps its own records. Tell the present validators, and compare `murmur ledger verify` with them"
@@ -534,6 +555,12 @@ impl Reporter {
         if tokens > 0 {
             self.loss = Some(loss);
         }
+        if self.record(round.0).is_some_and(|record| record.restore().is_some()) {
+            (self.loss, self.val_loss) = (None, None);
+        }
+        if tokens_by.contains_key(&self.me) {
+            self.last_paid = round.0;
+        }
         self.tell(Event::RoundDecided {
             round: round.0,
             branch,
@@ -555,9 +582,31 @@ impl Reporter {
             let why = self.checkup.why_missed();
             self.progress.note(&format!("no work counted in round {round}: {why}"));
         }
+        self.settle_work(round.0, self.context.config.verification.verdict_rounds);
         self.add_catch_up_cost(round.0, sent.1);
         self.last_round_at = Instant::now();
         self.averages.add_round(secs(span), secs(busy));
+    }
+
+    fn record(&self, round: u64) -> Option<Record> {
+        Some(self.store.record(Round(round)).ok()??.record)
+    }
+
+    fn settle_work(&mut self, last: u64, verdict_rounds: u64) {
+        let lost = self
+            .unpaid
+            .settle(self.me, last, verdict_rounds, |round| self.record(round));
+        self.tell_losses(lost);
+    }
+
+    fn tell_losses(&mut self, lost: Vec<Work>) {
+        for work in lost {
+            self.tell(Event::WorkLost {
+                round: work.round,
+                audited: work.audited,
+                text: work.to_string(),
+            });
+        }
     }
 
     /// Judges this peer's health, and tells the user if it has changed or has been bad for a while.
@@ -695,7 +744,7 @@ impl Reporter {
             val_loss: self.val_loss,
             tokens: node.chain.batches.tokens(),
             tokens_per_sec,
-            members: members(node, is_idle),
+            members: members(node, &self.context.config, is_idle),
             has_probation: node.chain.members.has_probation(),
             me: OwnStatus {
                 id: self.me,
@@ -718,6 +767,9 @@ impl Reporter {
             .status_file
             .update(self.dir.path(), Diagnosed::new(status, Some(health)))
         {
+            tracing::error!("{error:#}");
+        }
+        if let Err(error) = self.unpaid.save(self.dir.path()) {
             tracing::error!("{error:#}");
         }
         self.watch_disk(node.disk);
@@ -833,7 +885,7 @@ impl Reporter {
                         ticket: advice,
                         founder,
                         ..
-                    } = Standing::of(&node.chain, &self.context.config, self.checkup.place);
+                    } = Standing::of(&node.chain, &self.context.config, &self.me, self.checkup.place);
                     // Gathered friends share the votes at once.
                     let founder = founder.filter(|_| !self.lobby.is_waiting() || node.chain.has_validators());
                     let founder = founder.map(|text| text + "\n").unwrap_or_default();

@@ -167,7 +167,7 @@ fn an_applicant_knows_its_place_and_gets_the_seat_of_a_barred_member() {
     let mut a = up(home, "a", &words("new run.toml --open --set max_members=2"));
     let ticket = says(home, "a", "Others can join with: murmur join ");
     let points = |name: &str| Status::read(&home.join(name)).map_or(0, |status| status.me.points);
-    let b = up(home, "b", &["join", &ticket]);
+    let mut b = up(home, "b", &["join", &ticket]);
     until(home, "b has the seat", 90, || points("b") > 0);
     let mut c = up(home, "c", &["join", &ticket]);
     // Each of the two may displace the other, if a busy machine has distorted their test.
@@ -181,10 +181,34 @@ fn an_applicant_knows_its_place_and_gets_the_seat_of_a_barred_member() {
     let id = Status::read(&home.join("b")).unwrap().me.id;
     report(home, &format!("propose --dir a --yes --reason test --bar {id}"));
     says(home, "b", "The members have removed this peer");
-    leave(home, "b", b);
+    assert_eq!(ends_within(&mut b.0, 90), Some(3), "{}", said(home, "b"));
     until(home, "c has the seat", 90, || points("c") > 0);
     report(home, "propose --dir a --yes --reason test --end");
     for (name, peer) in [("c", &mut c), ("a", &mut a)] {
         assert_eq!(ends_within(&mut peer.0, 90), Some(0), "{}", said(home, name));
     }
+}
+
+#[test]
+fn a_void_invitation_stops_an_owner_and_makes_a_guest_a_stranger() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    run_file(home, "void", RUN);
+    let _a = up(home, "a", &words("new run.toml --open"));
+    says(home, "a", "Others can join with: ");
+    let invitation = report(home, "invite --owners 1 --dir a");
+    let join = [
+        "join",
+        invitation["ticket"].as_str().unwrap(),
+        "--validator",
+        "--accept-duties",
+    ];
+    let _b = up(home, "b", &join);
+    says(home, "a", "All owners are here: ");
+
+    let (mut c, _d) = (up(home, "c", &join), up(home, "d", &join[..2]));
+    assert_eq!(ends_within(&mut c.0, 90), Some(2), "{}", said(home, "c"));
+    assert!(says(home, "c", "all seats of the pass are taken").contains("murmur invite --owners 1"));
+    assert!(says(home, "d", "all seats of the pass are taken").contains("as a stranger"));
+    assert!(!said(home, "b").contains("void"));
 }

@@ -590,10 +590,34 @@ fn the_open_page_has_the_points_of_the_terminal_in_a_pause_a_split_and_at_the_en
     for name in ports.keys() {
         wait(home, name, &["healthy", "members>=3"]);
     }
+    // A point costs one coin.
+    let offer = coordinatorless::types::offers::AnnouncedOffer {
+        chain: 8453,
+        symbol: "USD".to_owned(),
+        decimals: Some(0),
+        price: 1_000_000_000_000,
+        amount: u64::MAX.into(),
+        ..Default::default()
+    };
+    coordinatorless::names::add_own_offer(&home.join("a"), offer).unwrap();
+    browser.until("return document.getElementById('about-pay').textContent.includes('An hour of')");
     amend(home, "end_tokens=1");
     assert_eq!(ends_within(&mut all[0].0, 150), Some(0), "{}", said(home, "a"));
     has_points_of_terminal(home, &browser, "at the end");
     browser.until("return document.getElementById('health').textContent.includes('final points')");
     let command = browser.run("return document.querySelector('#steps code').textContent");
     assert!(status_says(home, "a", &[command.as_str().unwrap()]), "{command}");
+
+    let points = json(&murmur(home, &["status", "--dir", "a", "--json"]))["me"]["points"]
+        .as_u64()
+        .unwrap();
+    let shown = "document.getElementById('own-share').textContent.replaceAll(',', '')";
+    browser.until(&format!("return {shown}.includes('Money: {points} USD to claim')"));
+    let claim = browser.run("return document.querySelector('#own-share code').textContent");
+    let claim = claim.as_str().unwrap();
+    assert!(
+        points > 0 && claim.starts_with("murmur payout claim") && status_says(home, "a", &[claim]),
+        "{claim}"
+    );
+    browser.until("return !document.getElementById('about-pay').textContent.includes('An hour of')");
 }

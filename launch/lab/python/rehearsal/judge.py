@@ -1,8 +1,8 @@
 """Judges a finished run by what its members did, and by what `murmur payout` gives them.
 
 The judge knows no rule that leaves work unpaid, so it can object to every such rule. A step is worth a point. Each accident of
-a story, which is a crash or a cheat, may cost a member the round that is in flight. A rest or Ctrl-C is no accident. All
-lost pay, also that of accidents, counts towards the limit of a sweep.
+a story, which is a crash or a cheat, may cost a member the round that is in flight. A rest or Ctrl-C is no accident. In a
+sweep, a story may also lose the work that its peers name as unpaid. All lost pay counts towards the limit of the sweep.
 """
 
 import hashlib
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from .computer import Computer, Failure
 from .story import CRASHES
-from .work import replayed_steps, trained_rounds
+from .work import replayed_steps, told_steps, trained_rounds
 
 # The share by which a member's pay may be wrong, and the share of all pay that honest members may lose in a sweep.
 TOLERANCE = 0.02
@@ -23,6 +23,8 @@ class Account:
     name: str
     work: float
     paid: int
+    # The lost work that the member's peer has named, if that excuses it.
+    told: float = 0
 
     def lost(self) -> float:
         return max(self.work - self.paid, 0)
@@ -40,7 +42,7 @@ class Bound:
     def due(self, account: Account) -> float:
         """Returns the work, less the loss that accidents explain. Several accidents explain at most half of the work."""
         in_flight = min(self.accidents * self.round_steps, max(account.work / 2, self.round_steps))
-        return account.work - min(account.lost(), in_flight)
+        return account.work - min(account.lost(), max(in_flight, account.told))
 
     def tolerance(self, account: Account) -> float:
         """Returns the steps by which the pay may be wrong. Points are whole numbers, so that is at least one point."""
@@ -103,7 +105,7 @@ def bound_of(members: list[Computer], steps_per_point: int) -> Bound:
     return Bound(crashes + cheats, max(computer.member.steps for computer in members), steps_per_point)
 
 
-def judge(computers: list[Computer], steps_per_point: int = 1) -> tuple[list[str], list[Account]]:
+def judge(computers: list[Computer], steps_per_point: int = 1, is_in_sweep: bool = False) -> tuple[list[str], list[Account]]:
     """Returns the problems, and the honest members' accounts."""
     members = [computer for computer in computers if computer.events]
     honest = [computer for computer in members if not computer.is_cheat()]
@@ -117,7 +119,7 @@ def judge(computers: list[Computer], steps_per_point: int = 1) -> tuple[list[str
     def work(computer: Computer) -> float:
         return sum(one.steps for one in trained_rounds(computer)) + replayed_steps(computer)
 
-    accounts = [Account(computer.name, work(computer), paid(computer)) for computer in honest]
+    accounts = [Account(one.name, work(one), paid(one), told_steps(one) if is_in_sweep else 0) for one in honest]
     bound = bound_of(members, steps_per_point)
     problems = judge_pay(accounts, bound) + judge_shares(accounts, bound)
     for cheat in (computer for computer in members if computer.is_cheat()):

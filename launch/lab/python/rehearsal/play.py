@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable
 
 from .computer import Computer, Failure, Json
+from .sponsor import Sponsor, Tools
 from .story import CRASHES, LONG_MORNING, STEP_TOKENS, TINY, Act, Event, Story
 
 LOOK_SECS = 0.25
@@ -17,12 +18,13 @@ IDLE_SECS = 60
 # After the last event, the run must end within so many seconds.
 ENDING_SECS = 600
 PROMISE = re.compile(r"(our|peer's) work counts")
-# The advice of a peer that needs stopped peers. It gives the second one if it does not know yet that training is complete.
 
 
 class Play:
-    def __init__(self, story: Story, computers: list[Computer]) -> None:
+    def __init__(self, story: Story, computers: list[Computer], tools: Tools | None = None) -> None:
         self.story, self.computers, self.founder = story, computers, computers[0]
+        self.tools = tools
+        self.sponsor: Sponsor | None = None
         self.began = time.monotonic()
         self.diary: list[str] = []
         self.problems: list[str] = []
@@ -52,9 +54,17 @@ class Play:
         for event in self.story.events:
             for _ in range(beat, event.beat):
                 self.beat()
+                self.offer()
             beat = event.beat
             self.act(event)
         self.finish()
+        if self.sponsor and (finished := [one for one in self.honest() if one.has_finished()]):
+            self.problems += self.sponsor.settle(finished[0])
+
+    def offer(self) -> None:
+        if self.story.has_sponsor and self.tools and not self.sponsor and self.founder.status.get("round"):
+            self.sponsor = Sponsor(self.founder, self.tools)
+            self.note(f"{self.founder.name} offers money")
 
     def found(self) -> None:
         story, founder, folder = self.story, self.founder, self.founder.hosts.folder
@@ -166,6 +176,8 @@ class Play:
     def bring_back(self, computer: Computer) -> None:
         if computer.absence is None or computer.has_finished():
             return
+        if self.sponsor and computer is self.founder:
+            self.note(f"{computer.name} asks for a refund: {self.sponsor.try_refund(computer)}")
         self.note(f"{computer.name} comes back")
         self.restart(computer)
 

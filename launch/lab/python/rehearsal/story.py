@@ -23,6 +23,8 @@ STEP_SECS = {3: 0.85, 2: 1.35, 1: 2.7}
 LONG_MORNING = 11
 # The beats for which a story waits until new validators are named, or until a cheat is banned.
 WAIT = 5
+# An absence of so many beats misses more than two snapshots that are so many rounds apart.
+LONG_ABSENCE, SNAPSHOT_ROUNDS = 14, 4
 # The options with which a peer rests. A validator must stay online.
 RESTING_OPTIONS = ("--hours", "--max-traffic")
 
@@ -103,6 +105,8 @@ class Story:
     # This member goes away in this manner shortly before the end, and misses it.
     last_exit: tuple[int, Act] | None
     tokens: int
+    # Whether the founder offers money, and asks for it back whenever its peer is away.
+    has_sponsor: bool = False
 
     def kind(self) -> str:
         kind = f"{self.validators} validator" + "s" * (self.validators > 1) if self.validators else "friends"
@@ -110,7 +114,7 @@ class Story:
 
     def title(self) -> str:
         has_cheat = any(event.act == Act.CHEAT for event in self.events)
-        return f"{self.kind()}, {self.model}, {len(self.members)} members" + ", a cheat" * has_cheat
+        return f"{self.kind()}, {self.model}, {len(self.members)} members" + ", a cheat" * has_cheat + ", a sponsor" * self.has_sponsor
 
 
 def pick(seed: str, table: tables.Table, chance: float) -> list[str]:
@@ -144,6 +148,12 @@ def draw(seed: int, new: tables.Table, join: tables.Table) -> Story:
 
     members = [member(dice, number, number == workers) for number in range(workers + (dice.random() < 0.15))]
     plot = Plot(dice, members, validators, cheat)
+    further = Random(f"{seed} further")
+    has_sponsor, has_long_absence = further.random() < 0.5, further.random() < 0.3
+    if has_sponsor:
+        plot.further_absence(0, further.choice([Act.REST, Act.CTRL_C, Act.SLEEP]), 4)
+    if has_long_absence:
+        plot.further_absence(further.randrange(honest), further.choice([Act.CTRL_C, Act.POWER_CUT]), LONG_ABSENCE)
     late = Random(f"{seed} latecomer")
     if len(members) < 4 and late.random() < (0.6 if validators else 0.15):
         beats_early = late.randint(0, 6)
@@ -155,6 +165,9 @@ def draw(seed: int, new: tables.Table, join: tables.Table) -> Story:
     table = {key: values for key, values in table.items() if not key.startswith(UNSUITED.get(model, ()))}
     # At a low rate of audits, a cheat could be lucky for the whole of a short run.
     settings = [f"verification.audit_permille={dice.choice([100, 100, 300]) if cheat is None else 500}"]
+    if has_long_absence:
+        table.pop("storage.snapshot_rounds", None)
+        settings.append(f"storage.snapshot_rounds={SNAPSHOT_ROUNDS}")
     if not validators:
         settings.append(f"membership.regroup_minority_factor={dice.choice([2, 3])}")
         settings.append(f"membership.finality_rounds={dice.choice([8, 16])}")
@@ -174,6 +187,7 @@ def draw(seed: int, new: tables.Table, join: tables.Table) -> Story:
         events=sorted(plot.events, key=lambda event: event.beat),
         last_exit=(leaver, manner) if dice.random() < 0.3 and not plot.has_retired else None,
         tokens=max(plot.tokens(), LEAST_TOKENS),
+        has_sponsor=has_sponsor,
     )
 
 
@@ -233,6 +247,13 @@ class Plot:
         act = self.dice.choice([Act.REST, Act.CTRL_C, Act.POWER_CUT, Act.POWER_CUT, Act.SLEEP])
         beat, length = self.dice.randint(self.first, self.last), self.dice.choice([1, 3, 6, 11])
         self.leave(self.dice.choice(self.workers + self.strangers), act, beat, beat + length)
+
+    def further_absence(self, member: int, act: Act, beats: int) -> None:
+        """Adds an absence at the first beat from which the member is free for so long."""
+        begins = range(self.first + 1, self.end() + 2)
+        free = [beat for beat in begins if not self.away[member] & set(range(beat, beat + beats + 1))]
+        if free and not self.has_retired:
+            self.leave(member, act, free[0], free[0] + beats)
 
     def evening(self) -> None:
         """All members go to rest, one after the other. Usually the last of them also sleeps longest."""

@@ -4,6 +4,7 @@ Work is every round that the member trained, and every round that it replayed as
 of an unfinished round during which the member itself went away. Entry tests are no work.
 """
 
+import json
 import re
 from dataclasses import dataclass
 from datetime import datetime
@@ -88,3 +89,22 @@ def uncounted(computer: Computer) -> list[str]:
         else:
             names.append(f"audit of {replay.member} in round {replay.round}")
     return names
+
+
+def told_steps(computer: Computer) -> float:
+    """Returns the work that the member's peer has named as unpaid, for a cause that the book lists."""
+    file = computer.dir / "unpaid.json"
+    lost = json.loads(file.read_text())["lost"] if file.exists() else []
+    rounds = trained_rounds(computer)
+    discarded = min((one["round"] for one in lost if one["cause"] == "discarded"), default=inf)
+    named = {one["round"] for one in lost if not one["audited"]}
+    named |= {one["round"] for one in computer.logged("unpaid") if one["member"] == computer.id()}
+    latest = {one.round: one for one in rounds}
+    steps = sum(one.steps for one in rounds if one.round in named or one.round >= discarded and one != latest[one.round])
+    audits = [one for one in lost if one["audited"]]
+    told = [
+        replay
+        for replay in replays(computer)
+        if any(one["round"] == replay.round and one["audited"].startswith(replay.member) for one in audits)
+    ]
+    return steps + replay_price(computer) * sum(one.steps for one in told)

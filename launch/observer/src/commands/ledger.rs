@@ -41,6 +41,7 @@ use crate::output::{count, print_json, thousands, usage};
 use crate::peer_dir::{DirArg, PeerDir, is_in_use};
 use crate::slots;
 use crate::successor;
+use crate::unpaid::UnpaidWork;
 
 #[derive(Debug, Subcommand)]
 pub enum LedgerCommand {
@@ -612,14 +613,19 @@ fn show_member(dir: &PeerDir, digits: &str, json: bool) -> Result<()> {
         None => history_of(dir, &id, round)?,
     };
     let (balance, vested) = (account.points(), account.final_points());
+    let own = UnpaidWork::read(dir.path()).filter(|_| dir.key().is_ok_and(|keys| keys.id() == id));
+    let unpaid = own.unwrap_or_default().lost;
     if json {
+        let unpaid = unpaid
+            .iter()
+            .map(|work| json!({"round": work.round, "audited": work.audited, "text": work.to_string()}));
         let lines: Vec<Value> = history.0.iter().map(|posting| Line(posting).to_json()).collect();
         let audited = history.0.iter().flat_map(|posting| &posting.audited);
         let unwitnessed_audits =
             Vec::from_iter(audited.map(|work| json!({"member": work.member, "round": work.round})));
         return print_json(&json!({
             "round": round, "id": id, "address": account.address, "lines": lines, "points": points(balance), "final": points(vested),
-            "carried": carried.points_of(&id), "unwitnessed_audits": unwitnessed_audits,
+            "carried": carried.points_of(&id), "unwitnessed_audits": unwitnessed_audits, "unpaid": Vec::from_iter(unpaid),
         }));
     }
     let name = NameColumn::new(&Names::read(dir.path()), [id]).cell(&id);
@@ -632,6 +638,7 @@ fn show_member(dir: &PeerDir, digits: &str, json: bool) -> Result<()> {
     for line in history.0.iter().map(Line) {
         println!("  {}: {line}", line.when(trained));
     }
+    unpaid.iter().for_each(|work| println!("  {work}"));
     let contested = match account.contested {
         0 => String::new(),
         some => format!(

@@ -112,7 +112,7 @@ pub fn status(args: &StatusArgs) -> Result<()> {
     }
     print_status(&status, &peer);
     offers.iter().for_each(OwnMoney::print);
-    print_own(&status, peer.outlook.as_ref(), &totals, &peer.names);
+    print_own(&status, &peer, &totals);
     let ids = Vec::from_iter(status.members.iter().map(|member| member.id));
     let names = NameColumn::with_roles(&peer.names, &about.roles, &ids);
     status.members.iter().for_each(|member| print_member(member, &names));
@@ -195,7 +195,8 @@ fn print_status(status: &Status, peer: &PeerView) {
 }
 
 /// Prints the run's progress, and the lines about this peer.
-fn print_own(status: &Status, outlook: Option<&Outlook>, totals: &Totals, names: &Names) {
+fn print_own(status: &Status, peer: &PeerView, totals: &Totals) {
+    let (outlook, names) = (peer.outlook.as_ref(), &peer.names);
     if let Some(progress) = outlook.and_then(|outlook| outlook.progress(status.tokens_per_sec)) {
         println!("progress {progress}");
     }
@@ -226,11 +227,8 @@ fn print_own(status: &Status, outlook: Option<&Outlook>, totals: &Totals, names:
             Bytes(totals.total)
         );
     }
-    if let Some(copies) = outlook.and_then(|outlook| outlook.text) {
-        let own = status.members.iter().find(|member| member.id == status.me.id);
-        let votes = own.map_or(0.0, |own| own.weight);
-        let has_validators = outlook.is_some_and(|outlook| outlook.standing.validators.is_some());
-        println!("copies   {}", copies.in_words(votes, has_validators));
+    if let Some(copies) = peer.copies() {
+        println!("copies   {copies}");
     }
     if status.me.text.fetched > 0 {
         println!(

@@ -5,7 +5,8 @@ use std::path::Path;
 use coordinatorless::config::steering::amendable_keys;
 
 use coordinatorless::chain::ChainState;
-use coordinatorless::types::PeerId;
+use coordinatorless::chain::charter::Restore;
+use coordinatorless::types::{Hash, PeerId};
 
 use super::*;
 use crate::run_file::RunPlan;
@@ -72,4 +73,25 @@ fn every_amendable_setting_always_acts_or_has_its_obstacle_named() {
             );
         }
     });
+}
+
+#[test]
+fn a_rollback_holds_only_on_the_branch_on_which_it_was_written() {
+    let config = RunPlan::parse("", &[], Path::new(".")).unwrap().draft().unwrap();
+    let on_branch = |branch| {
+        let mut chain = ChainState::genesis(&config);
+        (chain.agreed.branch, chain.agreed.round) = (branch, Round(40));
+        chain
+    };
+    for (written, checked) in [(0, 0), (3, 3), (0, 3), (3, 0), (3, 13)] {
+        let (chain, first_model) = (on_branch(written), Restore::new(Round(0), Hash::default(), 0, 0));
+        let mut amendment = Amendment::new(chain.view(&config), config.genesis[0].id, "a spike".to_owned());
+        amendment.go_back(chain.view(&config), first_model);
+        let refusal = on_branch(checked).check_amendment(&config, &amendment).err();
+        assert_eq!(
+            refusal.is_some(),
+            written != checked,
+            "{written} on {checked}: {refusal:?}"
+        );
+    }
 }

@@ -19,6 +19,7 @@ use coordinatorless::types::{Finding, Hash, Trace, Verdict};
 use gradient_verify::noise::NoiseMemory;
 use observer::events::Stage;
 use observer::output::describe;
+use observer::unpaid::LossCause;
 use tokio::sync::oneshot;
 use trainer::local_round::set_threads;
 
@@ -42,6 +43,7 @@ use crate::peer::divergence::Subject;
 use crate::peer::resources::memory;
 use crate::peer::resources::placed::Placed;
 use crate::peer::round_start::RoundStart;
+use crate::peer::unpaid::Unpaid;
 
 /// The first and the longest pause before the next attempt of an audit that had too little memory. Each pause is twice
 /// as long as the last.
@@ -175,6 +177,8 @@ pub struct Setup {
     pub dropped: tokio::sync::mpsc::Sender<AuditTask>,
     /// Sends evaluations to the reporter, which writes the event log.
     pub evals: tokio::sync::mpsc::Sender<Measured>,
+    /// Hears of the audits that this thread begins and finishes.
+    pub unpaid: Unpaid,
     pub status: tokio::sync::watch::Receiver<Option<NodeStatus>>,
     /// Tells whether this peer trains right now.
     pub stage: tokio::sync::watch::Receiver<Option<Stage>>,
@@ -332,6 +336,7 @@ impl Setup {
             },
         };
         let mut model = self.model.take();
+        self.note_unpaid(order, LossCause::Unfinished);
         let steps = order.contribution.commit.tokens / settings.training.tokens_per_step();
         let (began, clock) = (Instant::now(), RefCell::new(Clock::default()));
         let pace = |node: &NodeStatus| Pacing::of(&node.chain, &settings.config, order, steps);
@@ -414,6 +419,7 @@ impl Setup {
     }
 
     fn report(&self, order: &AuditTask, found: Option<(Verdict, Option<Trace>)>) -> Result<()> {
+        self.note_unpaid(order, found.as_ref().map_or(LossCause::Undecided, |_| LossCause::Late));
         let Some((verdict, trace)) = found else {
             self.give_up(order);
             return Ok(());
@@ -448,6 +454,17 @@ impl Setup {
         let kept = self.checkpoints.keep(round, self.context.parameters(agreed));
         self.backlog.leave();
         kept
+    }
+
+    /// Votes in disputes end with their dispute, so only ordinary audits are followed.
+    fn note_unpaid(&self, order: &AuditTask, cause: LossCause) {
+        if order.draw == 0 {
+            self.unpaid.note(
+                (order.work.branch, order.work.round),
+                Some(order.contribution.member),
+                cause,
+            );
+        }
     }
 
     fn give_up(&self, order: &AuditTask) {

@@ -305,7 +305,7 @@ impl Evaluator {
         Ok(self
             .write_summary()
             .answers
-            .map(|course| Measured::Answers(score, course)))
+            .map(|course| Measured::Answers(score, Box::new(course))))
     }
 
     fn write_summary(&self) -> HeldOutLosses {

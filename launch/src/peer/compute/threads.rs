@@ -178,6 +178,7 @@ impl Threads {
             done: channels.events.clone(),
             dropped: channels.dropped,
             evals: channels.evals,
+            unpaid: shared.unpaid.clone(),
             status: channels.status.clone(),
             stage: channels.stage.subscribe(),
         };
@@ -195,6 +196,7 @@ impl Threads {
             done: channels.events.clone(),
             stage: channels.stage,
             trained: channels.trained,
+            unpaid: shared.unpaid.clone(),
         };
         // `join` returns the first error in this order. If several threads fail, that of the training thread names the
         // cause.

@@ -25,6 +25,7 @@ use coordinatorless::protocol::event::EncodedUpdate;
 use coordinatorless::types::{BatchIndex, DataRange, Hash, PeerId, Round, Trace};
 use observer::events::{Doing, RoundTrained, Stage, now};
 use observer::output::{Progress, describe, ruined};
+use observer::unpaid::LossCause;
 use tch::{Device, TchError};
 use trainer::codec::Codec;
 use trainer::collective::CollectiveError;
@@ -45,6 +46,7 @@ use crate::peer::divergence::Losses;
 use crate::peer::resources::capacity::kept_accumulators;
 use crate::peer::resources::in_memory::reconcile;
 use crate::peer::resources::placed::Placed;
+use crate::peer::unpaid::Unpaid;
 
 /// While an audit uses the model, the thread looks this often for its turn and for speed tests.
 const POLL: Duration = Duration::from_millis(20);
@@ -83,6 +85,8 @@ pub struct Setup {
     pub stage: tokio::sync::watch::Sender<Option<Stage>>,
     /// Tells the reporter the learning rate and the gradient norm of each round.
     pub trained: tokio::sync::mpsc::Sender<RoundTrained>,
+    /// Hears of the rounds that this thread begins and finishes.
+    pub unpaid: Unpaid,
 }
 
 /// A task for this thread.
@@ -358,7 +362,7 @@ impl Trainer {
         let timing = &settings.config.timing;
         let spare = Duration::try_from_secs_f64(timing.collect_secs - timing.train_secs).unwrap_or_default() / 2;
         let (latest, encoding, mut last_step) = (deadline + spare, self.encoding, Instant::now());
-        let mut printed = Instant::now();
+        let (mut printed, unpaid) = (Instant::now(), self.setup.unpaid.clone());
         let inputs = RoundInputs {
             params: None,
             state: &state,
@@ -375,6 +379,9 @@ impl Trainer {
             },
             observe: &mut |step, loss| {
                 tracing::debug!(round = %task.round, step, loss, "trained");
+                if step == 0 {
+                    unpaid.note((task.branch, task.round), None, LossCause::Unfinished);
+                }
                 if printed.elapsed() >= SILENCE {
                     let (round, step, steps) = (task.round, step + 1, batches.len());
                     Progress::new(false).note(&format!("step {step} of {steps} in round {round}, loss {loss:.4}"));
@@ -441,6 +448,7 @@ impl Trainer {
         let (shards, accumulator_before, (accumulator_after, accumulator)) = replicas
             .first()
             .with_pseudo_gradient(context.parameters(&job.agreed()?), encode_and_save)?;
+        self.setup.unpaid.note((task.branch, task.round), None, LossCause::Late);
         let norms: f64 = local.numbers.iter().map(|(_, norm)| norm).sum();
         // Training never waits for the reporter, so a full channel loses the event.
         let _ = self.setup.trained.try_send(RoundTrained {

@@ -26,6 +26,7 @@ use crate::peer::divergence::Losses;
 use crate::peer::joining::admission;
 use crate::peer::joining::arrival::Arriving;
 use crate::peer::meet::Meeting;
+use crate::peer::unpaid::Unpaid;
 use crate::peer::{ChangeNode, copying, remedy, waiting};
 
 /// The phases from loading to leaving.
@@ -114,6 +115,7 @@ impl<'a> Session<'a> {
             context: Arc::new(RunContext::open(dir.agreed_config()?, dir, threads(local.threads)?)?),
             lobby,
             losses: Losses::open(dir),
+            unpaid: Unpaid::open(dir.path()),
             status,
         })
     }

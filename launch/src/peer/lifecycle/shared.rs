@@ -11,6 +11,7 @@ use super::machine::Machine;
 use super::phase::Role;
 use crate::peer::context::RunContext;
 use crate::peer::divergence::Losses;
+use crate::peer::unpaid::Unpaid;
 
 pub struct Shared<'a> {
     pub peer: &'a OpenPeer,
@@ -22,6 +23,8 @@ pub struct Shared<'a> {
     pub lobby: Lobby,
     /// The measurements by which the peer judges whether the model is ruined.
     pub losses: Losses,
+    /// The work that no record has paid yet.
+    pub unpaid: Unpaid,
     pub status: watch::Receiver<Option<NodeStatus>>,
 }
 

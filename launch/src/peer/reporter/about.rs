@@ -10,6 +10,7 @@ use observer::about::{About, Decoder, RunNotice};
 use observer::peer_dir::{OwnSettings, PeerDir};
 use observer::roles::Roles;
 use tch::Device;
+use trainer::codec::Codec;
 use trainer::graph::Graph;
 use trainer::placement::Placement;
 
@@ -19,7 +20,7 @@ use crate::model::captured::{on_gpu, param_count};
 use crate::model::learned::has_answers;
 use crate::model::start_model::workload_of;
 use crate::peer::resources::capacity::disk_for;
-use crate::run_file::memory_of;
+use crate::run_file::{codec_of, memory_of};
 use crate::trainer_config::{start_root, trainer_of};
 
 /// Number of the text's files that the page names.
@@ -57,6 +58,7 @@ pub(super) fn write(dir: &PeerDir, config: &RunConfig, graph: Option<&Arc<Graph>
         upload_mbit: config
             .value("training.scale.line_mbit")
             .and_then(|mbit| mbit.as_float()),
+        update_bytes: codec_of(&model, &training)?.max_total_bytes(),
         has_answers: has_answers(dir),
         notice: RunNotice::of(config),
         roles: Roles::of(config),

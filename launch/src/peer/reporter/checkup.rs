@@ -213,7 +213,7 @@ impl Checkup {
         let config = &self.context.config;
         let is_stuck = self.is_stuck();
         // A peer that was away cannot know whether the pause still lasts.
-        let of_member = || ending::health(node, config, is_stuck || awaits_voters, self.dir.path());
+        let of_member = || ending::health(node, config, &self.me, is_stuck || awaits_voters, self.dir.path());
         let of_validators = || {
             let text = votes::lacking_validators(node, config, &self.me, self.dir.path())?;
             (node.chain.is_idle(config) && (is_stuck || awaits_voters))

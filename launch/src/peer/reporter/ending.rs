@@ -22,7 +22,7 @@ use crate::peer::remedy::pause_in_words;
 pub const ASK_THE_OTHERS: &str = "The others may have ended the run already. Ask one of them to start its peer again (murmur join) while this one runs.";
 
 /// Returns the peer's health, or `None` while the run trains. `lacks_votes`: too few members answer to decide a record.
-pub fn health(node: &NodeStatus, config: &RunConfig, lacks_votes: bool, dir: &Path) -> Option<Condition> {
+pub fn health(node: &NodeStatus, config: &RunConfig, me: &PeerId, lacks_votes: bool, dir: &Path) -> Option<Condition> {
     let absent = || votes::absent_in_pause(node, config, dir).map_or(String::new(), |text| text + " ");
     let doing = match node.chain.phase(config) {
         Phase::Training => return None,
@@ -36,10 +36,16 @@ pub fn health(node: &NodeStatus, config: &RunConfig, lacks_votes: bool, dir: &Pa
             ));
         }
         Phase::Paused => {
-            return Some(Kind::Idle.harmless(format!(
-                "The members have paused the run. {}Keep this peer running, so that it can vote. To propose that the run goes on: murmur propose --set paused=false --reason resume",
-                absent()
-            )));
+            let advice = match node.chain.view(config).may_propose(me) {
+                true => format!(
+                    "Keep this peer running, so that it can vote. To propose that the run goes on: murmur propose --set paused=false --reason resume --dir {}",
+                    quoted(dir)
+                ),
+                false => {
+                    "This peer has no vote. If you keep it running, it trains as soon as the run goes on.".to_owned()
+                }
+            };
+            return Some(Kind::Idle.harmless(format!("The members have paused the run. {}{advice}", absent())));
         }
         Phase::Ended => {
             let text = "The run has ended. This peer stops as soon as nobody needs it.".to_owned();

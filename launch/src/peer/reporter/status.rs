@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use coordinatorless::chain::ledger::Ledger;
 use coordinatorless::chain::members;
+use coordinatorless::config::RunConfig;
 use coordinatorless::net::Net;
 use coordinatorless::node::{Arrival, Lobby, NodeStatus};
 use coordinatorless::ticket::{PeerAddr, Ticket};
@@ -128,11 +129,16 @@ pub fn points(ledger: &Ledger, id: &PeerId) -> u128 {
 }
 
 /// `is_idle`: the run waits for members, is paused, or has finished training.
-pub fn members(node: &NodeStatus, is_idle: bool) -> Vec<MemberStatus> {
+pub fn members(node: &NodeStatus, config: &RunConfig, is_idle: bool) -> Vec<MemberStatus> {
     let ledger = &node.chain.ledger;
-    let total: u64 = node.weights.iter().map(|(_, weight)| weight).sum();
+    // In a pause, the members that have left keep their votes on amendments.
+    let weights = match node.chain.is_paused() {
+        true => &node.chain.deciders(config).weights()[..],
+        false => &node.weights[..],
+    };
+    let total: u64 = weights.iter().map(|(_, weight)| weight).sum();
     let weight = |id: &PeerId| {
-        node.weights
+        weights
             .iter()
             .find(|(voter, _)| voter == id)
             .map_or(0, |(_, weight)| *weight)

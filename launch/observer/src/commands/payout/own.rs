@@ -1,4 +1,4 @@
-//! A member's own money, for `murmur status`. It follows from the peer's files, so `status` asks no node.
+//! A member's own money, for `murmur status` and the page. It follows from the peer's files, so these ask no node.
 
 use anyhow::Result;
 use coordinatorless::types::offers::AnnouncedOffer;
@@ -40,14 +40,17 @@ pub fn note_settled(dir: &PeerDir, contract: &Contract) {
 }
 
 /// An offer, and what it owes this peer.
-#[derive(Serialize)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct OwnMoney {
     #[serde(flatten)]
     pay: Pay,
     /// In the token's smallest unit. Absent if the peer's records do not tell.
     claimable: Option<String>,
     #[serde(skip)]
-    words: String,
+    pub words: String,
+    /// The command that claims the money, if there is any.
+    #[serde(skip)]
+    pub command: Option<String>,
 }
 
 /// Money in the token's smallest unit.
@@ -94,7 +97,7 @@ impl Due {
         ))
     }
 
-    fn in_words(&self, token: &Token, dir: &PeerDir) -> String {
+    fn in_words(&self, token: &Token) -> String {
         let mut text = format!("{} to claim", token.amount(self.claimable));
         if self.later > 0 {
             text += &format!(
@@ -104,12 +107,6 @@ impl Due {
         }
         if !self.is_covered {
             text += "; you get less unless the sponsor adds money, because the offer is used up";
-        }
-        if self.claimable > 0 {
-            text += &format!(
-                "\n         unless somebody has claimed it for you: murmur payout claim --rpc URL --send --key-file FILE --dir {}",
-                quoted(dir.path())
-            );
         }
         text
     }
@@ -125,8 +122,14 @@ impl OwnMoney {
             Self {
                 pay: Pay::of(offer, dir.path()),
                 claimable: due.as_ref().map(|due| due.claimable.to_string()),
+                command: due.as_ref().filter(|due| due.claimable > 0).map(|_| {
+                    format!(
+                        "murmur payout claim --rpc URL --send --key-file FILE --dir {}",
+                        quoted(dir.path())
+                    )
+                }),
                 words: match due {
-                    Some(due) => due.in_words(&Token::of(offer), dir),
+                    Some(due) => due.in_words(&Token::of(offer)),
                     None => "unknown until this peer has the run's earlier statements".to_owned(),
                 },
             }
@@ -144,6 +147,9 @@ impl OwnMoney {
         println!("pay      {text}");
         println!("         chain {chain}, token {token}, contract {contract}");
         println!("money    {}", self.words);
+        if let Some(command) = &self.command {
+            println!("         unless somebody has claimed it for you: {command}");
+        }
     }
 }
 

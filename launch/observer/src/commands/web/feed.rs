@@ -17,13 +17,17 @@ use super::audience::{Admission, Audience, NO_INVITERS};
 use super::view::{PageView, PassedView};
 use super::visitors;
 use crate::amendments::AmendmentEvent;
-use crate::events::{Event, Line, RoundTrained, Tail};
+use crate::commands::payout::own::OwnMoney;
+use crate::events::{Event, Line, RoundTrained, Tail, now};
+use crate::health::State;
 use crate::news::news;
 use crate::peer_dir::PeerDir;
 use crate::peer_view::PeerView;
 
 /// How often the files are read.
 const POLL: Duration = Duration::from_millis(400);
+/// The records are searched for this peer's money after each new one, and after so many seconds.
+const MONEY_SECS: u64 = 10;
 /// Maximum number of points in a curve. If there are more, each pair of neighbours is merged into one point.
 const MOST_POINTS: usize = 2000;
 /// Maximum number of news items, and of text samples, that the page can show.
@@ -163,7 +167,13 @@ impl Update {
     /// Adds what a line of the event log says.
     fn add(&mut self, Line { t, event }: Line, audience: Audience) {
         let is_owner = audience == Audience::Owner;
-        let text = if is_owner { news(&event) } else { visitors::news(&event) };
+        // The headline says that the peer starts. It also passes through that state when it stops.
+        let is_news = !matches!(&event, Event::Health(health) if health.state == State::Starting);
+        let text = if is_owner {
+            news(&event).filter(|_| is_news)
+        } else {
+            visitors::news(&event)
+        };
         self.news.extend(text.map(|text| News {
             t,
             text,
@@ -220,7 +230,9 @@ impl Update {
     /// Adds a round. After the peer has changed to another branch (a separate continuation of the run after a split),
     /// round numbers repeat, and the new rounds replace the old ones.
     fn push(&mut self, point: Point) {
-        while self.rounds.pop_if(|last| last.round >= point.round).is_some() {}
+        while self.rounds.pop_if(|last| last.round >= point.round).is_some() {
+            self.samples.retain(|sample| sample.round < point.round);
+        }
         match self.rounds.last_mut().filter(|last| last.rounds < self.span) {
             Some(last) => *last = last.merged(point),
             None => self.rounds.push(point),
@@ -359,6 +371,7 @@ impl Feed {
     pub async fn follow(&self) {
         let mut tail = Tail::new(self.dir.path());
         let mut first: Option<String> = None;
+        let (mut money, mut money_of) = (Vec::new(), None);
         loop {
             let update = self.update(tail.read().unwrap_or_default()).await;
             let peer = PeerView::read(&self.dir);
@@ -369,13 +382,19 @@ impl Feed {
                 Some(inviters.map_or(NO_INVITERS.to_owned(), |list| list.to_string()))
             });
             let admission = Admission::of(&peer, first.as_deref());
-            self.publish(update, peer, admission);
+            if let Some(status) = peer.status.as_ref().filter(|_| self.audience == Audience::Owner) {
+                let moment = Some((status.record, now() as u64 / MONEY_SECS));
+                if std::mem::replace(&mut money_of, moment) != moment {
+                    money = OwnMoney::read(&self.dir, status.me.id, status.me.points.into());
+                }
+            }
+            self.publish(update, peer, admission, &money);
             tokio::time::sleep(POLL).await;
         }
     }
 
     /// Adds the peer's state to an update from its log, and sends the update if anything in it is new.
-    fn publish(&self, mut update: Update, peer: PeerView, admission: Admission) {
+    fn publish(&self, mut update: Update, peer: PeerView, admission: Admission, money: &[OwnMoney]) {
         let may_join = admission.includes(self.audience);
         let mut all = self.all();
         if !may_join {
@@ -388,7 +407,7 @@ impl Feed {
         update.names = Some(peer.names.all()).filter(|names| all.names.as_ref() != Some(names));
         let passed = peer.amendments.passed.iter().filter(|_| may_join).map(PassedView::of);
         update.passed = Some(passed.collect()).filter(|found| all.passed.as_ref() != Some(found));
-        update.view = PageView::of(&peer, admission, self.audience);
+        update.view = PageView::of(&peer, admission, self.audience, money);
         let is_news = update.view != all.view || !update.news.is_empty() || !update.rounds.is_empty();
         let has_files = update.names.is_some() || update.passed.is_some();
         let has_trained = update.trained.is_some_and(|new| all.trained != Some(new));
@@ -406,7 +425,7 @@ mod tests {
     use crate::about::About;
     use crate::amendments::OpenAmendment;
     use crate::events::{Status, example_status};
-    use crate::health::{Health, State};
+    use crate::health::Health;
 
     fn round(round: u64, tokens: u64, loss: f64) -> Point {
         Point {
@@ -562,7 +581,7 @@ mod tests {
             update.add(Line { t: 0.0, event }, audience);
         }
         let feed = Feed::open(PeerDir::new("no peer"), audience);
-        feed.publish(update, peer, admission);
+        feed.publish(update, peer, admission, &[]);
         feed.watch().0
     }
 

@@ -2,7 +2,8 @@
 
 use serde::Serialize;
 
-use crate::events::{Status, now};
+use crate::events::{Diagnosed, Status, now};
+use crate::health::Cause;
 use crate::peer_view::{Activity, PeerView};
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
@@ -25,7 +26,12 @@ pub enum Mood {
 
 pub fn own_headline(peer: &PeerView) -> Headline {
     let (text, is_problem) = peer.headline(now());
+    let health = peer
+        .status
+        .clone()
+        .and_then(|status| Diagnosed::of(status, &peer.dir).health);
     let state = match peer.activity() {
+        _ if health.is_some_and(|health| health.cause == Cause::Resting) => Mood::Waiting,
         _ if is_problem => Mood::Bad,
         Activity::Ended => Mood::Ended,
         Activity::Stopped => Mood::Stopped,

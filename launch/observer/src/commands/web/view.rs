@@ -13,10 +13,12 @@ use super::visitors;
 use crate::about::About;
 use crate::amendments::{Motion, OpenAmendment, PassedAmendment};
 use crate::commands::invite::guest_options;
+use crate::commands::payout::own::OwnMoney;
 use crate::events::{MemberStatus, OwnStatus, Stage, Status, now};
 use crate::held_out::HeldOutLosses;
 use crate::names::short_ids;
 use crate::next_steps::NextStep;
+use crate::outlook::Outlook;
 use crate::output::count;
 use crate::pay::Pay;
 use crate::peer_view::PeerView;
@@ -86,6 +88,12 @@ struct OwnView {
     advice: String,
     follows: Vec<PeerId>,
     next_steps: Vec<NextStep>,
+    /// Says which points are final.
+    points: Option<String>,
+    /// Says whether the run can do without this peer.
+    copies: Option<String>,
+    /// For each offer, the sentence about this peer's money, and the command that claims it.
+    money: Vec<(String, Option<String>)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -116,7 +124,7 @@ pub struct PassedView {
 }
 
 impl PageView {
-    pub fn of(peer: &PeerView, admission: Admission, audience: Audience) -> Self {
+    pub fn of(peer: &PeerView, admission: Admission, audience: Audience, money: &[OwnMoney]) -> Self {
         let (is_owner, may_join) = (audience == Audience::Owner, admission.includes(audience));
         let is_private = admission == Admission::Private;
         // A stopped peer does not know which amendments are still open.
@@ -152,7 +160,7 @@ impl PageView {
             sets: peer.sets.clone(),
             losses: peer.losses.clone(),
             open: open.map(|open| OpenView::of(open, is_owner.then_some(peer))).collect(),
-            own: OwnView::of(peer).filter(|_| is_owner),
+            own: OwnView::of(peer, money).filter(|_| is_owner),
         };
         if !may_join {
             view.hide_sources();
@@ -221,7 +229,7 @@ impl Progress {
 }
 
 impl OwnView {
-    fn of(peer: &PeerView) -> Option<Self> {
+    fn of(peer: &PeerView, money: &[OwnMoney]) -> Option<Self> {
         let status = peer.status.as_ref()?;
         let standing = peer.outlook.iter().map(|outlook| outlook.standing.clone());
         let advice = standing.flat_map(|one| [Some(one.ticket), one.founder, one.validators, one.place]);
@@ -231,6 +239,12 @@ impl OwnView {
             advice: Vec::from_iter(advice.flatten()).join(" "),
             follows: peer.amendments.follows.clone(),
             next_steps: peer.next_steps(),
+            points: peer.outlook.as_ref().map(Outlook::points),
+            copies: peer.copies(),
+            money: money
+                .iter()
+                .map(|one| (one.words.clone(), one.command.clone()))
+                .collect(),
         })
     }
 }

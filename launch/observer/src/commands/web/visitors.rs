@@ -39,6 +39,7 @@ fn of_cause(peer: &PeerView, cause: Option<Cause>) -> (Mood, String) {
             Mood::Bad,
             "Training is complete, but the model is ruined. Do not use it.",
         ),
+        _ if peer.outlook.as_ref().is_some_and(|outlook| outlook.has_ended) => (Mood::Ended, "The run has ended."),
         _ if peer.trained_round().is_some() && outlook.is_none() => (Mood::Ended, "Training is complete."),
         _ if peer.trained_round().is_some() => (
             Mood::Ended,
@@ -54,6 +55,10 @@ fn of_cause(peer: &PeerView, cause: Option<Cause>) -> (Mood, String) {
             (Mood::Waiting, "The run waits for its validators. No point is lost.")
         }
         _ if peer.amendments.paused => (Mood::Waiting, "The members have paused the run."),
+        Some(Cause::Alone) if peer.status.as_ref().is_some_and(|status| status.members.len() == 1) => (
+            Mood::Waiting,
+            "The host of this page trains alone, because no other member answers.",
+        ),
         Some(Cause::Alone) => (Mood::Stopped, NOT_LIVE),
         Some(Cause::Stalled) => (Mood::Waiting, "The run waits, because too few of its members answer."),
         Some(Cause::LossExploded) => (Mood::Bad, "The run trains, but the model's loss has exploded."),

@@ -1,6 +1,11 @@
 // What a visitor needs to decide about joining: the run's notice, its terms, its progress, and the command.
 import { all, at, bytes, listed, make, percent, refresh, short, whole, withNames } from "./text.js";
 
+// The command stays the same for so long after a visitor has touched it.
+const HOLD_MILLIS = 20000;
+let touchedAt = 0;
+for (const kind of ["pointermove", "pointerdown", "keydown", "focusin"]) at("join").addEventListener(kind, () => (touchedAt = Date.now()));
+
 /** @param {object} view */
 export function invitation(view) {
   notice(view.about?.notice);
@@ -36,11 +41,12 @@ function term(id, ...sentences) {
   refresh(at(id), ...withNames(text));
 }
 
-/** @param {{ text: string, chain: string, token: string }[] | null} pay */
+/** @param {{ text: string, chain: string, token: string, contract: string }[] | null} pay */
 function offers(pay) {
   at("about-pay").parentElement.hidden = !pay;
-  const offer = ({ text, chain, token }) => [make("strong", {}, make("bdi", {}, text)), " The token is ", make("code", { class: "address" }, token), ` on chain ${chain}. `];
-  const check = ["A member has announced this, and ", make("code", {}, "murmur payout check --rpc URL"), " verifies it."];
+  const offer = ({ text, chain, token, contract }) => [make("strong", {}, make("bdi", {}, text)), " The token is ", make("code", { class: "address" }, token),
+    ` on chain ${chain}, and the contract is `, make("code", { class: "address" }, contract), ". "];
+  const check = ["A member has announced this. Once you have joined, ", make("code", {}, "murmur payout check --rpc URL"), " verifies it."];
   refresh(at("about-pay"), ...(pay?.length ? [...pay.flatMap(offer), ...check] : ["Members earn points for their work. No offer of money is announced."]));
 }
 
@@ -63,8 +69,9 @@ function about({ about: run, sets, pay, seats, leaders, margins, is_trained, sta
     ...(names.length ? [" from ", ...names, more ? ` and ${count(more, "more file")}` : ""] : []),
     `. The model reads ${count(run.seq_len, "token")} at a time.`);
   refresh(at("about-needs"),
-    `About ${bytes(run.gpu_bytes)} on an NVIDIA GPU, or ${bytes(run.cpu_bytes)} of memory to train on a CPU, and at least ${bytes(run.disk_bytes)} of disk, besides Murmur itself.`,
-    run.upload_mbit ? ` The run is planned for an upload of ${whole.format(run.upload_mbit)} Mbit/s.` : "");
+    `Linux, about ${bytes(run.gpu_bytes)} on an NVIDIA GPU, or ${bytes(run.cpu_bytes)} of memory to train on a CPU, and at least ${bytes(run.disk_bytes)} of disk, besides Murmur itself.`,
+    run.upload_mbit ? ` The run is planned for an upload of ${whole.format(run.upload_mbit)} Mbit/s.` : "",
+    run.update_bytes ? ` An update has up to ${bytes(run.update_bytes)}. In each round, a peer sends its own, and passes on and receives those of others.` : "");
   at("about-needs").parentElement.hidden = is_trained;
   offers(pay);
   term("about-seats", seats);
@@ -81,11 +88,12 @@ function join({ status: { ticket }, may_join, is_private, is_trained, join_optio
   if (is_trained) how = "Install Murmur, then run this to fetch the final model:";
   at("join-how").textContent = ticket ? how : "This page has no ticket at the moment. Come back later, or ask a member for one.";
   at("command").parentElement.hidden = at("more").hidden = !ticket;
+  at("install").hidden = !ticket || Boolean(own);
   at("to-join").hidden = !ticket || is_private || is_trained || Boolean(own);
   at("paid").hidden = !ticket || is_trained || !pay?.length;
   refresh(at("standing"), ...withNames(own?.advice ?? ""));
   // A new ticket comes with every round. The one shown stays while somebody may be copying it.
-  const isInUse = at("command").textContent && at("join").matches(":hover, :focus-within");
+  const isInUse = at("command").textContent && Date.now() < touchedAt + HOLD_MILLIS;
   if (ticket && !isInUse) at("command").textContent = `murmur join ${ticket}${join_options}`;
 }
 at("more").ontoggle = () => (at("code").src = `ticket.svg?${all.view.status.record}`);

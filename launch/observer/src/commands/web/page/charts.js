@@ -70,6 +70,8 @@ export function charts() {
 function marks(chart, rounds) {
   const { ctx, bbox } = chart, scale = uPlot.pxRatio;
   const x = (round) => chart.valToPos(chart.data[0][Math.max(0, rounds.findLastIndex((one) => one <= round))], "x", true);
+  // The rounds of a pause have no point, so its end stands at the next round with training.
+  const resumes = (one) => one.effects.includes("paused from true to false");
   let free = 0;
   ctx.save();
   Object.assign(ctx, { font: `600 ${12 * scale}px system-ui`, textAlign: "left", textBaseline: "top", lineWidth: 1.5 * scale });
@@ -77,7 +79,7 @@ function marks(chart, rounds) {
   all.passed.forEach((one, i) => {
     // The chart may begin after the amendment, or end before it.
     if (!(rounds[0] <= one.round)) return;
-    const isRollback = one.restored != null, place = x(one.round), ink = colour(isRollback ? "--bad" : "--wait");
+    const isRollback = one.restored != null, place = resumes(one) ? x(rounds.find((round) => round > one.round) ?? one.round) : x(one.round), ink = colour(isRollback ? "--bad" : "--wait");
     if (isRollback) {
       ctx.fillStyle = `${ink}1a`;
       ctx.fillRect(x(one.restored), bbox.top, place - x(one.restored), bbox.height);

@@ -33,7 +33,7 @@ export function list() {
   at("search").placeholder = hasAddresses ? "Search an id, name or address" : "Search an id or name";
   const number = (count) => make("td", { class: "n" }, whole.format(count));
   const rows = shown.map((one) =>
-    make("tr", {}, make("td", { class: "id", title: one.id }, who(one.id)), number(one.final), number(one.provisional + one.contested), number(one.tokens),
+    make("tr", {}, make("td", { class: "id", title: one.id }, who(one.id), one.id === all.view.own?.me.id ? make("b", { class: "own" }, "this peer") : null), number(one.final), number(one.provisional + one.contested), number(one.tokens),
       number(one.slashed), number(one.audits), hasAddresses ? make("td", {}, one.address || "–") : null));
   const none = accounts.length ? "No member matches." : "The ledger begins with the first round.";
   at("ledger-rows").replaceChildren(...(rows.length ? rows : [make("tr", {}, make("td", { colspan: 7 }, none))]));

@@ -3,7 +3,7 @@ import { invitation } from "./about.js";
 import { amendments } from "./amendments.js";
 import { charts } from "./charts.js";
 import { ledger, list } from "./ledger.js";
-import { all, at, make, nats, refresh, short, when, who, whole, withNames } from "./text.js";
+import { all, at, make, nats, refresh, short, when, who, whole, withNames, withoutNames } from "./text.js";
 
 // With more points than this, the page asks for everything again. The server then sends fewer points.
 const MOST_POINTS = 4000;
@@ -36,6 +36,8 @@ function take(update) {
   if (all.view.status && all.view.status.run !== update.status?.run) return location.reload();
   if (update.is_whole) for (const key of ["rounds", "samples", "news"]) all[key] = [];
   for (const point of update.rounds) {
+    // A round that comes again belongs to another branch.
+    if (all.rounds.at(-1)?.round >= point.round) all.samples = all.samples.filter((sample) => sample.round < point.round);
     while (all.rounds.length && all.rounds.at(-1).round >= point.round) all.rounds.pop();
     all.rounds.push(point);
   }
@@ -69,7 +71,7 @@ function arrange({ own }) {
 
 function health(state, text) {
   at("health").dataset.state = state;
-  if (at("health").textContent !== text) at("health").textContent = text;
+  refresh(at("health"), ...withNames(withoutNames(text)));
 }
 
 function draw(update, isWhole) {
@@ -79,12 +81,13 @@ function draw(update, isWhole) {
   at("updated").textContent = `Last change: ${when(status.updated)}.`;
   invitation(update);
   nextSteps(own?.next_steps ?? []);
+  ownShare(own);
   numbers(update);
   stage();
   members(status, own?.me.id);
   at("sample").parentElement.hidden = !update.may_join;
   at("news").parentElement.classList.toggle("wide", !update.may_join);
-  if (isWhole || update.samples.length) samples();
+  if (isWhole || update.samples.length || update.rounds.length || update.passed) samples();
   if (isWhole || update.news.length || update.names) news();
   amendments(update);
   if (isWhole || update.names || update.passed) list();
@@ -96,6 +99,16 @@ function nextSteps(steps) {
   at("next").hidden = !steps.length;
   const parts = ({ purpose, command }) => [make("p", { class: "hint" }, `${purpose}:`), make("div", { class: "command" }, make("code", {}, command))];
   refresh(at("steps"), ...steps.flatMap(parts));
+}
+
+/** @param {{ points: string | null, copies: string | null, money: [string, string | null][] } | null} own */
+function ownShare(own) {
+  at("own").hidden = !own;
+  if (!own) return;
+  const line = (label, text) => (text ? make("p", {}, make("strong", {}, label), " ", make("bdi", {}, text)) : null);
+  const claim = (command) => [make("p", { class: "hint" }, "To claim it, unless somebody has done so for you:"), make("div", { class: "command" }, make("code", {}, command))];
+  const money = own.money.flatMap(([text, command]) => [line("Money:", text), ...(command ? claim(command) : [])]);
+  refresh(at("own-share"), line("Points:", own.points), ...money, line("Copies:", own.copies));
 }
 
 function numbers(update) {
@@ -116,8 +129,9 @@ function numbers(update) {
   if (answers) {
     const percent = (one) => `${Math.round((100 * one.right) / one.questions)}%`;
     const { first, latest } = answers, start = first.round === latest.round ? "" : `, from ${percent(first)} ${time(first)}`;
+    const leftOut = Object.entries(latest.left_out_reasons).map(([reason, count]) => `; ${count} left out as ${reason}`);
     at("accuracy").textContent = percent(latest);
-    at("answers").textContent = `${latest.right} of ${latest.questions} held-out questions ${time(latest)}${start}`;
+    at("answers").textContent = `${latest.right} of ${latest.questions} held-out questions ${time(latest)}${start}${leftOut.join("")}`;
   }
   at("tokens").textContent = short.format(status.tokens);
   at("speed").textContent = status.tokens_per_sec ? `${short.format(status.tokens_per_sec)} per second` : "\u00a0";
@@ -125,7 +139,7 @@ function numbers(update) {
   at("counted").textContent = last ? `${last.members} in the last round` : "no round yet";
   if (!own) return;
   at("points").textContent = short.format(own.me.points);
-  at("earning").textContent = `${short.format(own.me.earning_per_hour)} per hour`;
+  at("earning").textContent = update.is_trained ? "\u00a0" : `${short.format(own.me.earning_per_hour)} per hour`;
 }
 
 // Shows how far this peer's training in the current round is, by the clock of this computer.
@@ -165,15 +179,17 @@ function members(status, me) {
 
 function samples() {
   const choice = at("sample-round"), chosen = choice.value, newest = choice.options[0]?.value;
-  choice.parentElement.hidden = !all.samples.length;
-  choice.replaceChildren(...all.samples.toReversed().map((sample) => make("option", {}, String(sample.round))));
-  if (chosen && chosen !== newest) choice.value = chosen;
+  const isRolledBack = ({ round }) => all.passed.some((one) => one.restored != null && one.restored < round && round < one.round);
+  const rounds = all.samples.filter((sample) => !isRolledBack(sample)).map((sample) => String(sample.round)).toReversed();
+  choice.parentElement.hidden = !rounds.length;
+  refresh(choice, ...rounds.map((round) => make("option", {}, round)));
+  if (chosen !== newest && rounds.includes(chosen)) choice.value = chosen;
   sample();
 }
 
 function sample() {
-  const shown = all.samples.find((sample) => String(sample.round) === at("sample-round").value);
-  if (shown) at("sample").replaceChildren(make("span", { class: "given" }, shown.prompt), shown.text);
+  const shown = all.samples.findLast((sample) => String(sample.round) === at("sample-round").value);
+  refresh(at("sample"), ...(shown ? [make("span", { class: "given" }, shown.prompt), shown.text] : ["A text comes with the next evaluation."]));
 }
 at("sample-round").onchange = sample;
 

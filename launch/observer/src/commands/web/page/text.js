@@ -55,3 +55,12 @@ export function withNames(text) {
     return ids.length === 1 ? who(ids[0], false) : part;
   });
 }
+
+/**
+ * Returns a sentence for the terminal with only the short ids of its members, so that a name cannot pass for a role.
+ * @param {string} text
+ * @returns {string}
+ */
+export function withoutNames(text) {
+  return Object.entries(all.names).reduce((text, [id, name]) => text.replaceAll(`${name} (${shortId(id)})`, shortId(id)), text);
+}
