@@ -167,6 +167,16 @@ pub struct Seeds {
     pub failed: Option<Report>,
 }
 
+impl Seeds {
+    /// A sweep shows too little if its checks were off in more of its seeds.
+    pub const MOST_UNCHECKED_PERCENT: u64 = 33;
+
+    /// Whether enough seeds had their checks on. One unchecked seed says nothing about the share.
+    pub fn are_mostly_checked(&self) -> bool {
+        self.beyond <= 1.max(self.passed * Self::MOST_UNCHECKED_PERCENT / 100)
+    }
+}
+
 /// Runs `count` seeds, beginning with the scenario's own, on all cores. Starts no further run once one has failed.
 pub fn run_seeds_under(conditions: &Conditions, scenario: &Scenario, count: u64) -> Seeds {
     let next = AtomicU64::new(0);

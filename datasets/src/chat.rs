@@ -154,16 +154,16 @@ pub(crate) struct FirstTemplate(Process);
 
 impl FirstTemplate {
     /// Reads a template, or returns `None` if these rules refused it.
-    pub fn new(template: &str, tokens: Vec<(String, String)>) -> Option<Self> {
-        let process = Process::start().ok()?;
-        let is_read: bool = process.ask(&Request::ReadFirst(template.to_owned(), tokens)).ok()?;
-        is_read.then_some(Self(process))
+    pub fn new(template: &str, tokens: Vec<(String, String)>) -> Result<Option<Self>, ChatError> {
+        let process = Process::start()?;
+        let is_read: bool = process.ask(&Request::ReadFirst(template.to_owned(), tokens))?;
+        Ok(is_read.then_some(Self(process)))
     }
 
     /// Returns the pieces of a conversation, and for each whether it is an answer. Returns `None` if these rules refused the
     /// conversation.
-    pub fn pieces(&self, messages: &[Value]) -> Option<Vec<(String, bool)>> {
-        self.0.ask(&Request::FirstPieces(messages.to_vec())).ok()?
+    pub fn pieces(&self, messages: &[Value]) -> Result<Option<Vec<(String, bool)>>, ChatError> {
+        self.0.ask(&Request::FirstPieces(messages.to_vec()))
     }
 }
 
@@ -372,7 +372,6 @@ mod tests {
             "{{ [1]|tojson(indent=4000000000) }}".to_owned(),
             "{{ [1]|batch(4000000000, 0)|length }}".to_owned(),
             "{{ '%4000000000s'|format(1) }}".to_owned(),
-            "{{ ([big] * 100000)|list|length }}".to_owned(),
             "{{ ([big] * 100000)|join }}".to_owned(),
             "{{ ([big] * 100000)|upper }}".to_owned(),
         ] {

@@ -62,7 +62,7 @@ pub(crate) struct Preprocessor<'a> {
     vocabulary: &'a Vocabulary,
     seq_len: usize,
     template: OnceCell<Result<ChatTemplate, String>>,
-    first_template: OnceCell<Option<FirstTemplate>>,
+    first_template: OnceCell<Result<Option<FirstTemplate>, String>>,
     special_names: OnceCell<SpecialNames>,
 }
 
@@ -92,7 +92,10 @@ impl<'a> Preprocessor<'a> {
                 })
             }
             Input::Other(Item::Conversation(conversation)) => self.conversation(&conversation)?,
-            Input::Other(Item::Document(Document::Chat(messages))) => self.by_first_rules(&messages).unwrap_or(EMPTY),
+            Input::Other(Item::Document(Document::Chat(messages))) => {
+                let pieces = self.first_pieces(&messages)?;
+                pieces.and_then(|pieces| self.by_first_rules(pieces)).unwrap_or(EMPTY)
+            }
             Input::Other(Item::Document(Document::Tokens { ids, is_whole })) if !ids.is_empty() => {
                 self.finished_tokens(ids, is_whole)?
             }
@@ -188,13 +191,26 @@ impl<'a> Preprocessor<'a> {
         }))
     }
 
-    /// Tokenizes a conversation piece by piece, unless [`Rules::First`] refused it.
-    fn by_first_rules(&self, messages: &[Value]) -> Option<Outcome> {
+    /// Returns the pieces of a conversation, unless [`Rules::First`] refused it.
+    fn first_pieces(&self, messages: &[Value]) -> Result<Option<Vec<(String, bool)>>, String> {
+        let read = || {
+            self.vocabulary
+                .first_chat_template()
+                .transpose()
+                .map_err(|error| error.to_string())
+        };
+        match self.first_template.get_or_init(read).as_ref()? {
+            Some(template) => template.pieces(messages).map_err(|error| error.to_string()),
+            None => Ok(None),
+        }
+    }
+
+    /// Tokenizes a conversation piece by piece.
+    fn by_first_rules(&self, pieces: Vec<(String, bool)>) -> Option<Outcome> {
         let vocabulary = self.vocabulary;
-        let template = self.first_template.get_or_init(|| vocabulary.first_chat_template());
         let end = vocabulary.end_of_document().ok()?;
         let (mut ids, mut hasher, mut has_end) = (Vec::new(), blake3::Hasher::new(), false);
-        for (text, is_answer) in template.as_ref()?.pieces(messages)? {
+        for (text, is_answer) in pieces {
             hasher.update(text.as_bytes()).update(&[u8::from(is_answer)]);
             let own = vocabulary.encode_rendered(&[&text]).ok()?.concat();
             has_end = own.iter().any(|id| *id == end || vocabulary.ends().contains(id));

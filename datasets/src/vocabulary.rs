@@ -442,11 +442,11 @@ impl Vocabulary {
     }
 
     /// Returns the chat template as [`Rules::First`] read it, unless they refused it.
-    pub(crate) fn first_chat_template(&self) -> Option<FirstTemplate> {
+    pub(crate) fn first_chat_template(&self) -> Option<Result<FirstTemplate, ChatError>> {
         let config = read(self.files(), CONFIG).ok()?;
         let tokens = ["bos_token", "eos_token", "pad_token", "unk_token"].into_iter();
         let tokens = tokens.filter_map(|name| Some((name.to_owned(), text_of_token(&config[name])?.to_owned())));
-        FirstTemplate::new(self.template_named(&config, "default")?, tokens.collect())
+        FirstTemplate::new(self.template_named(&config, "default")?, tokens.collect()).transpose()
     }
 
     /// Returns the text of the template with this name, or of the only one.

@@ -35,9 +35,16 @@ check_kind private "the last member online" no --private
 check_kind open "the sole validator" yes --open --set verification.audit_permille=100 --set verification.verdict_rounds=8 --set rewards.vesting_rounds=32
 echo "only an open run's ticket is published unasked, and no offer trusts one key unasked"
 
-refuses "it has stopped" calls friends --trust-one-key
-refuses "it has stopped" calls friends --trust-one-key --since 99999
-echo "an offer from now on needs a peer that follows the run"
+calls friends --trust-one-key >/dev/null
+found pair
+peers=($!)
+"$program" join "$("$program" ticket --dir "$place/pair")" --dir "$place/second" "${LOCAL[@]}" >"$place/second.log" 2>&1 9>&- &
+peers+=($!)
+"$program" wait --dir "$place/pair" --until 'members>=2' --timeout 120
+kill "${peers[@]}" && wait "${peers[@]}"
+refuses "it has stopped" calls pair --trust-one-key
+refuses "it has stopped" calls pair --trust-one-key --since 99999
+echo "an offer from now on needs a peer that follows the run, unless that run has no other member"
 
 refuses "takes only a ticket" calls friends --since 0 --trust-one-key --ticket "$place/ticket.txt"
 refuses "needs a ticket" calls friends --since 0 --trust-one-key --publish-address

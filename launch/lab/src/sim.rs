@@ -16,9 +16,6 @@ use coordinatorless::wire::Scheme;
 use observer::output::{print_json, usage};
 use observer::peer_dir::PeerDir;
 
-/// A sweep fails if its checks were off in more of its seeds.
-const MOST_UNCHECKED_PERCENT: u64 = 33;
-
 /// Arguments of `murmur-lab sim`.
 #[derive(Debug, Args)]
 pub struct SimArgs {
@@ -81,7 +78,8 @@ pub fn run(args: &SimArgs) -> Result<()> {
     scenario.check().map_err(usage)?;
     let (report, lines) = if args.seeds > 1 {
         let began = Instant::now();
-        let Seeds { passed, beyond, failed } = run_seeds_under(&conditions, &scenario, args.seeds);
+        let seeds = run_seeds_under(&conditions, &scenario, args.seeds);
+        let (are_checked, Seeds { passed, beyond, failed }) = (seeds.are_mostly_checked(), seeds);
         eprintln!(
             "{}: {passed} of {} seeds from {} on passed in {:.1} s; in {beyond} of them the checks were off, because liars reached a third of the weight",
             scenario.name,
@@ -91,11 +89,14 @@ pub fn run(args: &SimArgs) -> Result<()> {
         );
         match failed {
             Some(report) => (report, None),
-            None if 100 * beyond > MOST_UNCHECKED_PERCENT * passed => bail!(
-                "the checks were off in more than {MOST_UNCHECKED_PERCENT}% of the seeds, so the sweep shows too little; give the liars less weight"
+            None if !are_checked => bail!(
+                "the checks were off in more than {}% of the seeds, so the sweep shows too little; give the liars less weight",
+                Seeds::MOST_UNCHECKED_PERCENT
             ),
             None if args.json => {
-                return print_json(&serde_json::json!({"ok": true, "scenario": scenario.name, "seeds": passed, "unchecked": beyond}));
+                return print_json(
+                    &serde_json::json!({"ok": true, "scenario": scenario.name, "seeds": passed, "unchecked": beyond}),
+                );
             }
             None => return Ok(()),
         }

@@ -3,7 +3,7 @@
 use coordinatorless::chain::ChainState;
 use coordinatorless::chain::ledger::REQUIRED_PROOFS;
 use coordinatorless::config::RunConfig;
-use coordinatorless::pass::Pass;
+use coordinatorless::pass::{Pass, Refusal};
 use coordinatorless::types::PeerId;
 
 /// Nearly every newcomer has its three matching audits after this many rounds of work, once the run has enough voters.
@@ -33,6 +33,8 @@ pub enum Place {
     Applicant {
         test: Option<u64>,
         risk: Risk,
+        /// Why the run does not take the peer's pass, if it has one.
+        void: Option<Refusal>,
     },
     /// The peer has passed the entry test, and has this `place` among so many `waiting` applicants.
     Queued {
@@ -93,7 +95,8 @@ impl Place {
         let missing = REQUIRED_PROOFS.saturating_sub(account.map_or(0, |account| account.proofs));
         let risk = Risk(missing > 0 && ends_soon(chain, config) && !chain.has_validators());
         if awaits_test || next_test == Some(chain.agreed.round.next()) {
-            Self::Applicant { test, risk }
+            let void = pass.as_ref().and_then(|pass| why_void(pass, chain, config, *me));
+            Self::Applicant { test, risk, void }
         } else if is_active && (missing > 0 || test.is_some()) && chain.has_validators() {
             let waits = chain.assignment(config).quota(me) == 0;
             Self::Trainee { waits, test }
@@ -147,10 +150,14 @@ impl Place {
             Self::TooLate => {
                 "Training is complete, so this peer came too late to train or to earn points. It gets the final model, and stops by itself.".to_owned()
             }
-            Self::Applicant { test: None, risk } => {
+            Self::Applicant { test, risk, void: Some(refusal) } => {
+                let without_pass = Self::Applicant { test, risk, void: None };
+                format!("This peer's invitation is void, because {}. {}", refusal.reason(), without_pass.in_words()?)
+            }
+            Self::Applicant { test: None, risk, .. } => {
                 format!("This peer asks the members for an entry test, and trains once it has passed.{risk}")
             }
-            Self::Applicant { test: Some(test), risk } => format!(
+            Self::Applicant { test: Some(test), risk, .. } => format!(
                 "This peer takes the entry test in round {test}. If it passes, its work counts from round {}.{risk}",
                 test + 1
             ),
@@ -177,6 +184,18 @@ impl std::fmt::Display for Risk {
             false => Ok(()),
         }
     }
+}
+
+/// Returns why an open run will not admit the peer `me` for its pass.
+pub fn why_void(pass: &Pass, chain: &ChainState, config: &RunConfig, me: PeerId) -> Option<Refusal> {
+    let run = Some(chain.view(config)).filter(|run| run.is_open())?;
+    let list = chain
+        .guests
+        .passes(run)
+        .filter(|list| list.check_peer(&me) == Err(Refusal::NoPass))?;
+    list.check_pass(pass)
+        .err()
+        .or(pass.has_expired().then_some(Refusal::Expired))
 }
 
 fn further_test(round: Option<u64>) -> String {

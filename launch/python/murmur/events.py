@@ -154,6 +154,16 @@ class Unpaid(TypedDict):
     round: int
 
 
+class WorkLost(TypedDict):
+    """No record pays this peer for its steps in a round, or for an audit."""
+
+    t: float
+    ev: Literal["work_lost"]
+    round: int
+    audited: NotRequired[str]
+    text: str
+
+
 # This peer rejected a message.
 Rejected = TypedDict(
     "Rejected",
@@ -256,6 +266,7 @@ class TaskEval(TypedDict):
     questions: int
     right: int
     accuracy: float
+    left_out: int
 
 
 class SetEval(TypedDict):
@@ -297,6 +308,7 @@ class AmendmentOpened(TypedDict):
     reason: str
     changes: list[SettingChange]
     restore: RestoredModel | None
+    consequences: list[str]
 
 
 class AmendmentFollowed(TypedDict):
@@ -332,6 +344,7 @@ class AmendmentPassed(TypedDict):
     reason: str
     changes: list[SettingChange]
     restore: RestoredModel | None
+    consequences: list[str]
     round: int
 
 
@@ -355,6 +368,7 @@ Event = Union[
     Speed,
     Slashed,
     Unpaid,
+    WorkLost,
     Rejected,
     Health,
     DoubleVote,

@@ -85,7 +85,7 @@ pub struct Reporter {
     progress: Progress,
     traffic: (u64, u64),
     reported_traffic: (u64, u64),
-    loss: Option<f64>,
+    loss: Option<(u64, f64)>,
     val_loss: Option<f64>,
     /// The round and the model with which this peer stopped last time. It has printed that round already.
     stopped_at: Option<(u64, Hash)>,
@@ -164,7 +164,7 @@ impl Reporter {
             stopped_at: former.as_ref().map(|former| (former.round, former.model_root)),
             has_recovered: false,
             logged: logged_rounds(&dir),
-            loss: former.as_ref().and_then(|former| former.loss),
+            loss: former.as_ref().and_then(|former| Some((former.round, former.loss?))),
             val_loss: former.and_then(|former| former.val_loss),
             flow: Traffic::new(&shared.peer.local),
             amended: Hash::default(),
@@ -470,9 +470,8 @@ impl Reporter {
             }
             Notice::Switched { from, to, fork } => {
                 self.warn(format!("switched from branch {from} to branch {to}, which has more votes; the rounds after {fork} are replaced"));
-                if self.last_paid > fork.0 {
-                    self.tell_losses(self.unpaid.discard(from, fork));
-                }
+                self.tell_losses(self.unpaid.discard(from, fork, self.last_paid));
+                self.last_paid = self.last_paid.min(fork.0);
             }
             Notice::PermanentSplit { fork, .. } if !self.context.config.to_typed().steering.validators.is_empty() => {
                 self.warn(format!(
@@ -553,10 +552,7 @@ impl Reporter {
             self.checkup.count(missed);
         }
         if tokens > 0 {
-            self.loss = Some(loss);
-        }
-        if self.record(round.0).is_some_and(|record| record.restore().is_some()) {
-            (self.loss, self.val_loss) = (None, None);
+            self.loss = Some((round.0, loss));
         }
         if tokens_by.contains_key(&self.me) {
             self.last_paid = round.0;
@@ -733,6 +729,9 @@ impl Reporter {
         self.write_about(&node.chain);
         self.flow.show_download(&self.net, &self.progress).await;
         let (round, model_root) = self.shown_model(node);
+        let mut rollbacks = node.chain.charter.passed().iter().filter(|one| one.restore.is_some());
+        let last_rollback = rollbacks.next_back().map(|one| one.round.0);
+        let is_rolled_back = |round| Some(round) <= last_rollback;
         let status = Status {
             run: self.run,
             name: self.context.config.name.clone(),
@@ -740,7 +739,10 @@ impl Reporter {
             round,
             record: agreed.record,
             model_root,
-            loss: self.loss,
+            loss: self
+                .loss
+                .filter(|(round, _)| !is_rolled_back(*round))
+                .map(|(_, loss)| loss),
             val_loss: self.val_loss,
             tokens: node.chain.batches.tokens(),
             tokens_per_sec,

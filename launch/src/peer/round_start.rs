@@ -49,9 +49,15 @@ impl RunContext {
     /// # Errors
     /// The bytes are no snapshot of this model, or a contribution does not decode.
     pub fn round_start(&self, source: ModelSource, read: ReadShards<'_>) -> Result<RoundStart> {
-        let mut agreed = self.read_snapshot(source.snapshot.as_deref())?;
+        let agreed = self.checked_snapshot(&source)?;
         // A large model's bytes must not stay in memory while the records are applied.
         drop(source.snapshot);
+        self.start_after(agreed, &source.records, read)
+    }
+
+    /// Returns the agreed state before the first record of `source`.
+    pub(super) fn checked_snapshot(&self, source: &ModelSource) -> Result<Vec<f32>> {
+        let agreed = self.read_snapshot(source.snapshot.as_deref())?;
         // The record of the next round contains the hash of this model (model root), so this check refuses a wrong
         // model from the disk or a peer.
         if let Some(step) = source.records.first() {
@@ -63,8 +69,18 @@ impl RunContext {
                 );
             }
         }
+        Ok(agreed)
+    }
+
+    /// Applies `records` to the agreed state before the first of them, and returns the start of the next round.
+    pub(super) fn start_after(
+        &self,
+        mut agreed: Vec<f32>,
+        records: &[RecordWithShards],
+        read: ReadShards<'_>,
+    ) -> Result<RoundStart> {
         let mut optimizer = Vec::new();
-        if let Some((last, earlier)) = source.records.split_last() {
+        if let Some((last, earlier)) = records.split_last() {
             for step in earlier {
                 self.apply(&mut agreed, &read(step)?)?;
             }

@@ -38,8 +38,14 @@ impl Unpaid {
     /// Notes work on a round, and why it would be lost if nothing more happened.
     pub fn note(&self, (branch, round): (Branch, Round), audited: Option<PeerId>, cause: LossCause) {
         let mut book = self.book();
+        if cause == LossCause::Unfinished {
+            // Work that is done again may still be paid.
+            book.work
+                .lost
+                .retain(|one| !is_about(one, round.0, audited) || one.cause != LossCause::Stopped);
+        }
         let pending = &mut book.work.pending;
-        pending.retain(|one| (one.branch, one.round, one.audited) != (branch, round.0, audited));
+        pending.retain(|one| !is_about(one, round.0, audited));
         pending.push(Work {
             branch,
             round: round.0,
@@ -95,21 +101,31 @@ impl Unpaid {
         self.lose(unfinished.into_iter().map(|work| Work { cause, ..work }).collect())
     }
 
-    /// Notes that this peer has left a branch, with all its rounds after `fork`.
-    pub fn discard(&self, branch: Branch, fork: Round) -> Vec<Work> {
-        self.book().work.pending.retain(|one| one.round <= fork.0);
-        self.lose(vec![Work {
+    /// Notes that this peer has left a branch after `fork`, on which it was last paid for round `last_paid`.
+    pub fn discard(&self, branch: Branch, fork: Round, last_paid: u64) -> Vec<Work> {
+        let (first, cause) = (fork.next(), LossCause::Discarded);
+        // The other branch may begin with the same updates.
+        if last_paid >= first.0 {
+            self.note((branch, first), None, LossCause::Regrouped);
+        }
+        let later = Work {
             branch,
-            round: fork.next().0,
+            round: first.0 + 1,
             audited: None,
-            cause: LossCause::Discarded,
-        }])
+            cause,
+        };
+        self.book().work.pending.retain(|one| one.round < later.round);
+        self.lose(Vec::from_iter((last_paid >= later.round).then_some(later)))
     }
 
-    fn lose(&self, lost: Vec<Work>) -> Vec<Work> {
+    /// Keeps losses, and returns the new ones.
+    fn lose(&self, mut lost: Vec<Work>) -> Vec<Work> {
         let mut book = self.book();
         book.has_changed |= !lost.is_empty();
         let all = &mut book.work.lost;
+        lost.retain(|new| {
+            new.cause == LossCause::Discarded || !all.iter().any(|old| is_about(old, new.round, new.audited))
+        });
         all.extend(&lost);
         all.drain(..all.len().saturating_sub(KEPT));
         lost
@@ -123,4 +139,8 @@ impl Unpaid {
         drop(book);
         changed.map_or(Ok(()), |work| work.write(dir))
     }
+}
+
+fn is_about(work: &Work, round: u64, audited: Option<PeerId>) -> bool {
+    (work.round, work.audited) == (round, audited)
 }

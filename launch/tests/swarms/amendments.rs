@@ -122,7 +122,7 @@ fn the_steps_that_a_stop_breaks_off_are_named_as_unpaid() {
     run_file(
         home,
         "unpaid",
-        "\nmax_inner_steps = 100000\n[timing]\ntrain_secs = 1.0\n[membership]\nround_batches = 100000",
+        "\nmax_inner_steps = 60000\n[timing]\ntrain_secs = 1.0\n[membership]\nround_batches = 60000",
     );
     let a = up(home, "a", &["new", "run.toml", "--unsafe-economics"]);
     wait(home, "a", &["round>=2"]);

@@ -208,7 +208,11 @@ fn a_void_invitation_stops_an_owner_and_makes_a_guest_a_stranger() {
 
     let (mut c, _d) = (up(home, "c", &join), up(home, "d", &join[..2]));
     assert_eq!(ends_within(&mut c.0, 90), Some(2), "{}", said(home, "c"));
-    assert!(says(home, "c", "all seats of the pass are taken").contains("murmur invite --owners 1"));
-    assert!(says(home, "d", "all seats of the pass are taken").contains("as a stranger"));
+    assert!(said(home, "c").contains("all seats of the pass are taken. Ask its sender"));
+    says(
+        home,
+        "d",
+        "all seats of the pass are taken. This peer takes part as a stranger",
+    );
     assert!(!said(home, "b").contains("void"));
 }

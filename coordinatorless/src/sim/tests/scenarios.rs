@@ -55,7 +55,17 @@ pub(super) fn affordable(scenario: Scenario) -> Scenario {
 
 #[track_caller]
 fn all_hold(conditions: &Conditions, scenario: &Scenario, seeds: u64) {
-    let Seeds { passed, failed, .. } = run_seeds_under(conditions, scenario, seeds);
+    let swept = run_seeds_under(conditions, scenario, seeds);
+    println!(
+        "{}: the checks were off in {} of {seeds} seeds",
+        scenario.name, swept.beyond
+    );
+    assert!(
+        swept.are_mostly_checked(),
+        "{}: liars turn the checks off too often",
+        scenario.name
+    );
+    let Seeds { passed, failed, .. } = swept;
     if let Some(report) = failed {
         let short = shrink_under(
             conditions,

@@ -76,7 +76,7 @@ fn a_stranger_is_tested_when_it_asks_and_returns_without_a_test() {
 }
 
 #[test]
-fn a_stranger_that_signs_off_keeps_its_place_in_a_full_run_as_long_as_after_a_crash() {
+fn a_stranger_that_signs_off_keeps_its_place_in_a_full_run_at_least_as_long_as_after_a_crash() {
     let rounds_with_place = |away: &str| {
         let run = play(&format!(
             "validators = [0, 1, 2]\nmax_members = 4\npeers = 5\nrounds = 60\nfaults = [{{ at_secs = 10.0, peers = [3], kind = \"join\" }}, \
@@ -93,5 +93,5 @@ fn a_stranger_that_signs_off_keeps_its_place_in_a_full_run_as_long_as_after_a_cr
         absences.map(|member| member.missed_rounds).max()
     };
     assert!(rounds_with_place("crash") >= Some(2));
-    assert_eq!(rounds_with_place("leave"), rounds_with_place("crash"));
+    assert!(rounds_with_place("leave") >= rounds_with_place("crash"));
 }

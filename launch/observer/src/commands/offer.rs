@@ -102,8 +102,14 @@ pub fn run(args: &OfferArgs) -> Result<()> {
     let sponsor = args.sponsor.or(key.as_ref().map(EvmKey::address));
     let sponsor =
         sponsor.ok_or_else(|| usage("add --send --key-file FILE, or name your wallet's account with --sponsor"))?;
-    let last = last_state(&dir)?.0.agreed.round;
-    if args.since.is_none_or(|since| since > last.0)
+    let (last, me) = (last_state(&dir)?.0, dir.key()?.id());
+    // A run that has had no other member cannot go on without this peer.
+    let is_alone = last
+        .active()
+        .chain(last.ledger.accounts().map(|one| one.id))
+        .all(|id| id == me);
+    if args.since.is_none_or(|since| since > last.agreed.round.0)
+        && !is_alone
         && let Some(doubt) = doubt(&dir)?
     {
         return Err(usage(format!("this offer needs current records, but {doubt}")));

@@ -87,18 +87,10 @@ pub fn run(round: u64, member: &str, fetch: bool, dir: &PeerDir, compute: &Compu
         order: &found.order,
         shards: &shards,
         opened: &opened,
-        earlier: &|step| data.with_shards(step),
+        start: &|| context.round_start(source.clone(), &|step| data.with_shards(step)),
         goes_on: &|_| true,
     };
-    let replayed = model.run(|replicas| {
-        examined(
-            &context,
-            replicas.lend(),
-            &source,
-            evidence,
-            &mut NoiseMemory::default(),
-        )
-    });
+    let replayed = model.run(|replicas| examined(&context, replicas.lend(), evidence, &mut NoiseMemory::default()));
     let secs = began.elapsed().as_secs_f64();
     let bound = settings.config.verification.max_distance;
     let steps = StepBounds {

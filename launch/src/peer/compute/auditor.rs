@@ -15,7 +15,7 @@ use coordinatorless::chain::audits::AuditTask;
 use coordinatorless::chain::charter::Charter;
 use coordinatorless::config::RunConfig;
 use coordinatorless::node::{AccumulatorOpening, ModelSource, NodeStatus, TrainerEvent};
-use coordinatorless::types::{Finding, Hash, Trace, Verdict};
+use coordinatorless::types::{Finding, Hash, Round, Trace, Verdict};
 use gradient_verify::noise::NoiseMemory;
 use observer::events::Stage;
 use observer::output::describe;
@@ -26,12 +26,14 @@ use trainer::local_round::set_threads;
 mod audit;
 mod clock;
 mod pacing;
+mod trail;
 mod waiting;
 
 pub use self::audit::{Evidence, blames_member, examined, must_have_one_text};
 use self::audit::{LONG_SECS, audit, glance};
 use self::clock::{Allowed, Clock, PACED_STEP};
 use self::pacing::Pacing;
+use self::trail::Trail;
 use self::waiting::{Urgency, Waiting};
 use super::checkpoints::CheckpointStore;
 use super::contributions::Contributions;
@@ -184,6 +186,13 @@ pub struct Setup {
     pub stage: tokio::sync::watch::Receiver<Option<Stage>>,
 }
 
+/// What this thread keeps from one audit to the next.
+#[derive(Default)]
+struct Kept {
+    noise: NoiseMemory,
+    trail: RefCell<Trail>,
+}
+
 /// The tasks behind the present one: those that have not been received yet, and the others.
 type Queue<'a> = (&'a Receiver<Task>, RefCell<&'a mut Waiting<Task>>);
 
@@ -194,10 +203,10 @@ type Queue<'a> = (&'a Receiver<Task>, RefCell<&'a mut Waiting<Task>>);
 pub fn work(mut setup: Setup, tasks: &Receiver<Task>) -> Result<()> {
     set_threads(setup.threads);
     let mut waiting = Waiting::new(setup.context.config.verification.verdict_rounds);
-    let mut noise = NoiseMemory::default();
+    let mut kept = Kept::default();
     let mut pause = PAUSES[0];
     while let Some(task) = next(tasks, &mut waiting) {
-        let Err(error) = setup.carry_out(&task, &(tasks, RefCell::new(&mut waiting)), &mut noise) else {
+        let Err(error) = setup.carry_out(&task, &(tasks, RefCell::new(&mut waiting)), &mut kept) else {
             pause = PAUSES[0];
             continue;
         };
@@ -257,7 +266,7 @@ pub fn only_keep(context: &RunContext, checkpoints: CheckpointStore, backlog: &B
 
 impl Setup {
     /// Carries out a task, and sends its result. Sending fails only while the process ends.
-    fn carry_out(&mut self, task: &Task, queue: &Queue, noise: &mut NoiseMemory) -> Result<()> {
+    fn carry_out(&mut self, task: &Task, queue: &Queue, kept: &mut Kept) -> Result<()> {
         let context = self.context.clone();
         match task {
             Task::EvaluateStart => {
@@ -289,7 +298,7 @@ impl Setup {
                 start,
                 shards,
                 accumulators,
-            } => self.audit(order, (source, start), (shards, accumulators), queue, noise),
+            } => self.audit(order, (source, start), (shards, accumulators), queue, kept),
         }
     }
 
@@ -300,7 +309,7 @@ impl Setup {
         (source, start): (&ModelSource, &Weak<RoundStart>),
         (shards, opened): (&[Bytes], &AccumulatorOpening),
         queue: &Queue,
-        noise: &mut NoiseMemory,
+        Kept { noise, trail }: &mut Kept,
     ) -> Result<()> {
         let member = order.contribution.member.short();
         let _span = tracing::debug_span!("audit", round = order.work.round.0, %member).entered();
@@ -323,17 +332,23 @@ impl Setup {
             ensure!(!has_stopped.get(), "its verdict is no longer awaited");
             self.contributions.read(step)
         };
+        let rebuild = || match start.upgrade() {
+            Some(start) => Ok(Arc::unwrap_or_clone(start)),
+            None => {
+                let oldest = queue.1.borrow().oldest_audit().map_or(order.work.round, Round);
+                trail.borrow_mut().round_start(&self.context, source, &earlier, oldest)
+            }
+        };
         // The CPU rebuilds the round's model, which may take a minute. The card can train meanwhile.
-        let rebuild = || self.context.round_start(source.clone(), &earlier);
-        let mut rebuilt = match start.upgrade() {
-            Some(start) => Some(Arc::unwrap_or_clone(start)),
-            None => match self.can_spare_card().then(rebuild).transpose() {
-                Err(_) if has_stopped.get() => {
-                    self.give_up(order);
-                    return Ok(());
-                }
-                rebuilt => rebuilt?,
-            },
+        let rebuilt = match (start.strong_count() > 0 || self.can_spare_card())
+            .then(rebuild)
+            .transpose()
+        {
+            Err(_) if has_stopped.get() => {
+                self.give_up(order);
+                return Ok(());
+            }
+            rebuilt => Cell::new(rebuilt?),
         };
         let mut model = self.model.take();
         self.note_unpaid(order, LossCause::Unfinished);
@@ -349,7 +364,7 @@ impl Setup {
             order,
             shards,
             opened,
-            earlier: &earlier,
+            start: &|| rebuilt.take().map_or_else(rebuild, Ok),
             goes_on: &|step| {
                 waited.set(waited.get() + pacing.wait(step, &self.stage, || self.has_other_work(queue)));
                 let spent = began.elapsed().saturating_sub(waited.get()).as_secs_f64();
@@ -362,7 +377,7 @@ impl Setup {
                 !has_stopped.get() && is_futile.get() != Some(&true)
             },
         };
-        match model.run(|replicas| audit(&self.context, replicas.lend(), source, rebuilt.take(), evidence, noise)) {
+        match model.run(|replicas| audit(&self.context, replicas.lend(), evidence, noise)) {
             Ok(found) => self.report(order, found)?,
             Err(_) if is_futile.get() == Some(&true) && !has_stopped.get() => {
                 let round = order.work.round;
@@ -373,10 +388,9 @@ impl Setup {
                     goes_on: &|_| !is_over(),
                     ..evidence
                 };
-                if model.run(|replicas| glance(&self.context, replicas.lend(), source, evidence))? {
+                if model.run(|replicas| glance(&self.context, replicas.lend(), evidence))? {
                     // A guess needs no probe, so one replay can still convict.
-                    let found =
-                        model.run(|replicas| audit(&self.context, replicas.lend(), source, None, evidence, noise))?;
+                    let found = model.run(|replicas| audit(&self.context, replicas.lend(), evidence, noise))?;
                     self.report(order, found)?;
                 } else {
                     self.give_up(order);

@@ -7,7 +7,7 @@ use coordinatorless::chain::ChainState;
 use coordinatorless::config::RunConfig;
 use coordinatorless::net::{Access, Admission, Net};
 use coordinatorless::node::{Command, NodeError, NodeStatus};
-use coordinatorless::pass::{Pass, Refusal};
+use coordinatorless::pass::Refusal;
 use coordinatorless::store::Store;
 use coordinatorless::ticket::Ticket;
 use coordinatorless::types::{PeerId, RunId};
@@ -15,6 +15,7 @@ use coordinatorless::wire::Keys;
 use observer::output::{describe, quoted, usage};
 use observer::passes::{forget_pass, read_pass};
 use observer::peer_dir::PeerDir;
+use observer::place::why_void;
 use observer::stored_state::newest_state;
 use tokio::sync::{mpsc, watch};
 
@@ -72,6 +73,7 @@ pub(in crate::peer) async fn leave_if_refused(
     commands: mpsc::Sender<Command>,
 ) -> Result<()> {
     let (mut secs, mut round, mut invitation) = (0, None, read_pass(&dir, run)?);
+    let mut has_warned = false;
     while tokio::time::timeout(Duration::from_secs(1), commands.closed())
         .await
         .is_err()
@@ -84,12 +86,19 @@ pub(in crate::peer) async fn leave_if_refused(
         let void = invitation
             .as_ref()
             .and_then(|one| why_void(one.pass(), &chain, &config, net.id()));
-        if let Some(refusal) = void.filter(|_| is_up_to_date) {
+        // A later record may undo the other refusals, or show that this peer has taken its seat in time.
+        if let Some(refusal) = void.filter(|refusal| is_up_to_date || *refusal == Refusal::UsedUp) {
             invitation = None;
-            if let Err(error) = give_up_pass(&dir, refusal) {
+            if let Err(error) = give_up_pass(&dir, refusal, chain.is_active(&net.id())) {
                 let _ = commands.send(Command::Leave).await;
                 return Err(error);
             }
+        }
+        let is_seated = chain.strangers.holds_scarce_place(chain.view(&config), &net.id());
+        if invitation.is_some() && is_seated && is_up_to_date && !std::mem::replace(&mut has_warned, true) {
+            tracing::warn!(
+                "this peer still has its seat as a stranger, so the run does not take its invitation. Stop it until `murmur status` of another member no longer lists it, and start it again"
+            );
         }
         // The weights may be out of date while records arrive. A peer that went on alone makes its own records.
         let has_records =
@@ -107,23 +116,12 @@ pub(in crate::peer) async fn leave_if_refused(
     Ok(())
 }
 
-/// Returns why an open run will not admit the peer `me` for its pass.
-fn why_void(pass: &Pass, chain: &ChainState, config: &RunConfig, me: PeerId) -> Option<Refusal> {
-    let run = Some(chain.view(config)).filter(|run| run.is_open())?;
-    let list = chain
-        .guests
-        .passes(run)
-        .filter(|list| list.check_peer(&me) == Err(Refusal::NoPass))?;
-    list.check_pass(pass)
-        .err()
-        .or(pass.has_expired().then_some(Refusal::Expired))
-}
-
 /// Forgets a void pass, and tells the user. The peer goes on as a stranger, unless its user expects a validator's seat.
-fn give_up_pass(dir: &PeerDir, refusal: Refusal) -> Result<()> {
+/// A pass that expires during a stranger's stay ends nothing.
+fn give_up_pass(dir: &PeerDir, refusal: Refusal, is_member: bool) -> Result<()> {
     forget_pass(dir)?;
     let reason = format!("this invitation is void, because {}", refusal.reason());
-    if dir.own_settings()?.accepts_duties {
+    if dir.own_settings()?.accepts_duties && !(is_member && refusal == Refusal::Expired) {
         return Err(usage(format!(
             "{reason}. Ask its sender for a new line from `murmur invite --owners 1`, and join with that. To train as a stranger meanwhile: murmur join --dir {}",
             quoted(dir.path())

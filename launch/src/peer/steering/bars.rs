@@ -25,12 +25,16 @@ pub fn update(setup: &Setup, chain: &ChainState, open: &[Open]) -> Result<Vec<Ha
     let (first, outbox) = (&setup.context.config, Outbox::of(setup.dir.path()));
     let mut own = Vec::from_iter(outbox.messages(&[], &[]).iter().filter_map(Amendment::of));
     own.retain(|one| one.author == setup.keys.id());
-    if let Some((lapsed, renewed)) = renewal(&own, chain, first) {
+    let has_yes = |one: &Amendment| subject(one, chain, first).is_some_and(|subject| outbox.has_wish(subject));
+    if let Some((lapsed, renewed)) = renewal(&own, chain, first, has_yes) {
         outbox.propose(renewed.id(), &renewed.sign(&setup.keys))?;
         outbox.withdraw(lapsed);
     }
-    let has_yes = |one: &&Open| subject(&one.amendment, chain, first).is_some_and(|subject| outbox.has_wish(subject));
-    Ok(open.iter().filter(has_yes).map(|one| one.id).collect())
+    Ok(open
+        .iter()
+        .filter(|one| has_yes(&one.amendment))
+        .map(|one| one.id)
+        .collect())
 }
 
 /// Notes that this peer votes yes, if the amendment is a bar.
@@ -42,8 +46,13 @@ pub fn note_yes(setup: &Setup, chain: &ChainState, amendment: &Amendment) -> Res
     subject.map_or(Ok(()), |subject| Outbox::of(setup.dir.path()).wish(subject))
 }
 
-/// Returns a lapsed bar among an author's amendments, and its renewal. An author has one open amendment, so the bar waits for a later one.
-fn renewal(own: &[Amendment], chain: &ChainState, first: &RunConfig) -> Option<(Hash, Amendment)> {
+/// Returns a lapsed bar for which its author has voted, and its renewal. An author has one open amendment, so the bar waits for a later one.
+fn renewal(
+    own: &[Amendment],
+    chain: &ChainState,
+    first: &RunConfig,
+    has_yes: impl Fn(&Amendment) -> bool,
+) -> Option<(Hash, Amendment)> {
     let (present, next) = (chain.charter.last_change_id(), chain.agreed.round.next());
     let own = Vec::from_iter(own.iter().filter(|one| !is_portion(&one.set) && one.expires >= next));
     if own.iter().any(|one| one.after == present) {
@@ -53,15 +62,17 @@ fn renewal(own: &[Amendment], chain: &ChainState, first: &RunConfig) -> Option<(
         own.iter()
             .any(|other| other.after == one.after && other.expires > one.expires)
     };
-    own.iter().filter(|one| !is_replaced(one)).find_map(|lapsed| {
-        let mut barred = BTreeSet::from_iter(chain.typed_settings(first).steering.barred.iter().copied());
-        let added = newly_barred(lapsed, chain, first).filter(|added| !added.is_subset(&barred))?;
-        barred.extend(added);
-        let list = toml::Value::from(Vec::from_iter(barred.iter().map(PeerId::to_string)));
-        let mut renewed = Amendment::clone(lapsed);
-        (renewed.after, renewed.set) = (present, vec![(BARRED.to_owned(), list.to_string())]);
-        Some((lapsed.id(), renewed))
-    })
+    own.iter()
+        .filter(|one| !is_replaced(one) && has_yes(one))
+        .find_map(|lapsed| {
+            let mut barred = BTreeSet::from_iter(chain.typed_settings(first).steering.barred.iter().copied());
+            let added = newly_barred(lapsed, chain, first)?;
+            barred.extend(added);
+            let list = toml::Value::from(Vec::from_iter(barred.iter().map(PeerId::to_string)));
+            let mut renewed = Amendment::clone(lapsed);
+            (renewed.after, renewed.set) = (present, vec![(BARRED.to_owned(), list.to_string())]);
+            Some((lapsed.id(), renewed))
+        })
 }
 
 /// Returns the hash that a bar shares with its renewals.
@@ -72,7 +83,7 @@ fn subject(amendment: &Amendment, chain: &ChainState, first: &RunConfig) -> Opti
     Some(Hash::of(&[&bytes, amendment.reason.as_bytes()].concat()))
 }
 
-/// Returns the keys that an amendment bars, if it does nothing else, and has passed in none of its forms.
+/// Returns the keys that an amendment bars, if it does nothing else, and no later amendment has barred one of them.
 fn newly_barred(amendment: &Amendment, chain: &ChainState, first: &RunConfig) -> Option<BTreeSet<PeerId>> {
     let ([(key, list)], None) = (&amendment.set[..], amendment.restore) else {
         return None;
@@ -99,11 +110,8 @@ fn newly_barred(amendment: &Amendment, chain: &ChainState, first: &RunConfig) ->
     };
     let old = barred_in(written_in);
     let added = &new - &old;
-    // A key that the run has barred and admitted again needs new votes.
-    let has_passed = passed.iter().any(|one| {
-        one.author == amendment.author
-            && one.reason == amendment.reason
-            && added.is_subset(&barred_in(one.round.next()))
-    });
+    // The keys may have been admitted again, and then need new votes.
+    let mut since = passed.iter().filter(|one| one.round >= written_in);
+    let has_passed = since.any(|one| !added.is_disjoint(&barred_in(one.round.next())));
     (old.is_subset(&new) && !added.is_empty() && !has_passed).then_some(added)
 }

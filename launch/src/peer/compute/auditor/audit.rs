@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use coordinatorless::chain::audits::{AuditTask, sketched_steps};
 use coordinatorless::chain::slices::to_index;
-use coordinatorless::node::{AccumulatorOpening, ModelSource};
+use coordinatorless::node::AccumulatorOpening;
 use coordinatorless::types::{BatchIndex, Finding, Hash, Trace, Verdict};
 use datasets::STARTS;
 use gradient_verify::noise::{NoiseMemory, Outcome};
@@ -17,7 +17,7 @@ use gradient_verify::{Audit, AuditedRound, Examination, Examiner, ReplayError, m
 use trainer::codec::{DecodeError, Slices};
 use trainer::model::Model;
 
-use crate::peer::context::{ReadShards, RunContext, batch_indices};
+use crate::peer::context::{RunContext, batch_indices};
 use crate::peer::round_start::RoundStart;
 
 /// How long an audit or an evaluation waits for text that has to be fetched.
@@ -36,22 +36,19 @@ pub struct Evidence<'a> {
     pub shards: &'a [Bytes],
     /// The member's accumulators before and after the round.
     pub opened: &'a AccumulatorOpening,
-    /// Reads the contributions from which the round's model is built.
-    pub earlier: ReadShards<'a>,
+    /// Computes the model and the optimizer with which the round began. Each replay and each probe calls it.
+    pub start: &'a dyn Fn() -> Result<RoundStart>,
     /// Says before each step, counted from 0, whether a replay goes on.
     pub goes_on: &'a dyn Fn(u32) -> bool,
 }
 
 /// Audits a round, and returns the verdict with the replayed trace. Returns `None` if rounding leaves the case open.
-/// `rebuilt` is what follows from `source`, if the caller has computed it already.
 ///
 /// # Errors
 /// This peer or the network may be at fault, so nobody may be accused.
 pub fn audit(
     context: &RunContext,
     model: &mut Model,
-    source: &ModelSource,
-    rebuilt: Option<RoundStart>,
     evidence: Evidence<'_>,
     memory: &mut NoiseMemory,
 ) -> Result<Option<(Verdict, Option<Trace>)>> {
@@ -67,7 +64,7 @@ pub fn audit(
         true => Ok(None),
         false => round.examine(examiner).map(Some),
     };
-    let found = with_audit(context, model, (source, rebuilt), evidence, memory, judge, |found| {
+    let found = with_audit(context, model, evidence, memory, judge, |found| {
         found.as_ref().map_or(Outcome::Mismatch, outcome_of)
     });
     let found = match found {
@@ -93,13 +90,13 @@ pub fn audit(
 ///
 /// # Errors
 /// See [`audit`].
-pub fn glance(context: &RunContext, model: &mut Model, source: &ModelSource, evidence: Evidence<'_>) -> Result<bool> {
+pub fn glance(context: &RunContext, model: &mut Model, evidence: Evidence<'_>) -> Result<bool> {
     let memory = &mut NoiseMemory::default();
     let is_guess = |mut round: AuditedRound<'_>, examiner: Examiner<'_, anyhow::Error>| {
         Ok(is_first_step_a_guess(&mut round, examiner.sketched_steps)?)
     };
     let outcome = |is_guess: &bool| if *is_guess { Outcome::Mismatch } else { Outcome::Match };
-    with_audit(context, model, (source, None), evidence, memory, is_guess, outcome)
+    with_audit(context, model, evidence, memory, is_guess, outcome)
 }
 
 fn guessed(order: &AuditTask) -> Verdict {
@@ -108,19 +105,18 @@ fn guessed(order: &AuditTask) -> Verdict {
     malformed(order)
 }
 
-/// Audits a round that began with the model of `source`.
+/// Audits a round, and returns all that the replays have found.
 ///
 /// # Errors
 /// A [`ReplayError`], or the model cannot be rebuilt.
 pub fn examined(
     context: &RunContext,
     model: &mut Model,
-    source: &ModelSource,
     evidence: Evidence<'_>,
     memory: &mut NoiseMemory,
 ) -> Result<Examination> {
     let examine = |round: AuditedRound<'_>, examiner: Examiner<'_, anyhow::Error>| round.examine(examiner);
-    with_audit(context, model, (source, None), evidence, memory, examine, outcome_of)
+    with_audit(context, model, evidence, memory, examine, outcome_of)
 }
 
 fn outcome_of(found: &Examination) -> Outcome {
@@ -134,7 +130,6 @@ fn outcome_of(found: &Examination) -> Outcome {
 fn with_audit<T>(
     context: &RunContext,
     model: &mut Model,
-    (source, rebuilt): (&ModelSource, Option<RoundStart>),
     evidence: Evidence<'_>,
     memory: &mut NoiseMemory,
     judge: impl Fn(AuditedRound<'_>, Examiner<'_, anyhow::Error>) -> Result<T>,
@@ -144,11 +139,10 @@ fn with_audit<T>(
         order,
         shards,
         opened,
-        earlier,
+        start: rebuild,
         goes_on,
     } = evidence;
     let settings = context.settings(order.work.branch, order.work.round)?;
-    let rebuild = || context.round_start(source.clone(), earlier);
     let params_of = |mut agreed: Vec<f32>| {
         agreed.truncate(context.layout.total);
         agreed
@@ -205,7 +199,7 @@ fn with_audit<T>(
         };
         judge(AuditedRound::new(audit, &start.optimizer), examiner)
     };
-    let masked = replay(rebuilt.map_or_else(rebuild, Ok)?, u32::MAX)?;
+    let masked = replay(rebuild()?, u32::MAX)?;
     if outcome(&masked) < Outcome::Unclear || !text.have_joined_conversations() {
         return Ok(masked);
     }

@@ -71,6 +71,15 @@ impl<T> Waiting<T> {
             .any(|(urgency, _)| matches!(urgency, Urgency::Dispute(_)))
     }
 
+    /// Returns the first round of which an audit waits.
+    pub fn oldest_audit(&self) -> Option<u64> {
+        let rounds = self.tasks.iter().filter_map(|(urgency, _)| match *urgency {
+            Urgency::Selected(round) | Urgency::Dispute(Reverse(round)) => Some(round),
+            Urgency::Model(_) => None,
+        });
+        rounds.min()
+    }
+
     /// Takes the most urgent task.
     pub fn next(&mut self) -> Option<T> {
         let is_model = |urgency| matches!(urgency, Urgency::Model(_));

@@ -1,0 +1,51 @@
+//! The auditor's model that trails the agreed one. An audit starts from it, and so applies a few records instead of all since
+//! the last snapshot.
+
+use anyhow::Result;
+use coordinatorless::node::ModelSource;
+use coordinatorless::types::{Hash, Round};
+
+use crate::peer::context::{ReadShards, RunContext};
+use crate::peer::resources::memory;
+use crate::peer::round_start::RoundStart;
+
+/// The model is kept only while so many fit into the free memory. An audit takes one more, and a streamed round three.
+const SPARE_MODELS: u64 = 5;
+
+/// An agreed state with its root.
+#[derive(Default)]
+pub(super) struct Trail(Option<(Hash, Vec<f32>)>);
+
+impl Trail {
+    /// Returns the start of the round after `source`. `oldest` is the first round whose start a waiting audit needs.
+    ///
+    /// # Errors
+    /// See [`RunContext::round_start`].
+    pub fn round_start(
+        &mut self,
+        context: &RunContext,
+        source: &ModelSource,
+        read: ReadShards<'_>,
+        oldest: Round,
+    ) -> Result<RoundStart> {
+        let records = &source.records;
+        let root_before = |at: usize| records[at].decided.record.model_root;
+        let held = self.0.take().and_then(|(root, agreed)| {
+            let at = (0..records.len()).rfind(|at| root_before(*at) == root)?;
+            Some((at, agreed))
+        });
+        let needed = SPARE_MODELS * 4 * context.agreed.total as u64;
+        let has_room = memory::free().is_some_and(|free| free.bytes >= needed);
+        let (mut at, mut agreed) =
+            held.map_or_else(|| context.checked_snapshot(source).map(|agreed| (0, agreed)), Ok)?;
+        if has_room && !records.is_empty() {
+            // The optimizer's start follows from the last record before a round, so that record stays unapplied.
+            while at + 1 < records.len() && records[at + 1].decided.record.slot.round < oldest {
+                context.apply(&mut agreed, &read(&records[at])?)?;
+                at += 1;
+            }
+            self.0 = Some((root_before(at), agreed.clone()));
+        }
+        context.start_after(agreed, &records[at..], read)
+    }
+}
