@@ -80,3 +80,11 @@ refuses "knows 2 contracts" "$program" payout check --json --dir "$place/friends
 sed -i 's/"chain":777/"chain":8453/g' "$place/friends/announced.json"
 refuses "a node of the chain 8453 (Base)" "$program" payout check --dir "$place/friends"
 echo "commands work on the announced contracts of their node's chain"
+
+found young --set rewards.vesting_rounds=1500
+offer 1000000000000 1000000 --ticket none --dir "$place/young" >/dev/null
+"$cast" rpc evm_increaseTime $((29 * 86400)) >/dev/null
+# The provider may hide the newest blocks.
+"$cast" rpc anvil_mine 8 >/dev/null
+refuses "not signed yet" "$program" payout refund --send --key-file "$place/key" --dir "$place/young"
+echo "a refund leaves the money for provisional points"

@@ -19,7 +19,7 @@ use crate::peer_dir::PeerDir;
 pub struct RefundArgs {
     #[command(flatten)]
     contract: ContractArgs,
-    /// Also take back the money for signed points that the contract has not heard of, or that this peer may not know. It needs the contract's address.
+    /// Also take back the money for points that the contract has not heard of, or that this peer may not know. It needs the contract's address.
     #[arg(long, requires = "contract")]
     leave_unpaid: bool,
     #[command(flatten)]
@@ -44,26 +44,33 @@ pub fn run(args: &RefundArgs) -> Result<()> {
         .for_each(&dir, |contract| refund(args, &dir, records.as_ref(), &contract))
 }
 
-/// The members' signed points, as a peer's records have them.
+/// The members' points, as a peer's records have them.
 struct Records {
     /// Why there may be later points.
     doubt: Option<String>,
     all: AllSeries,
+    /// All points so far, final or not, while the run may still sign further ones.
+    earned: Option<u128>,
 }
 
 impl Records {
     fn read(dir: &PeerDir) -> Result<Self> {
-        let (doubt, (state, _)) = (doubt(dir)?, last_state(dir)?);
+        let (doubt, (state, config)) = (doubt(dir)?, last_state(dir)?);
         let of_branch =
             "members with at most half of the votes went on alone here, and the others may have gone on elsewhere";
+        let points = state
+            .ledger
+            .accounts()
+            .map(|one| one.final_points().saturating_add(one.provisional_points()));
         Ok(Self {
+            earned: (!state.has_ended_for_good(&config)).then(|| points.fold(0, u128::saturating_add)),
             doubt: state.authority.contested().map(|_| of_branch.to_owned()).or(doubt),
             all: AllSeries::read(dir)?,
         })
     }
 }
 
-/// Refuses while a statement in `records` would give members some of the money, or while there may be later ones.
+/// Refuses while the points in `records` would give members some of the money, or while there may be later ones.
 fn refund(args: &RefundArgs, dir: &PeerDir, records: Option<&Records>, contract: &Contract) -> Result<()> {
     let (funds, left, json) = (contract.funds()?, contract.unearned()?, args.contract.node.json);
     let sponsor = Address(contract.node().ask(contract.address, &sponsorCall {})?.into());
@@ -101,6 +108,19 @@ fn refund(args: &RefundArgs, dir: &PeerDir, records: Option<&Records>, contract:
     if let Some(doubt) = records.and_then(|records| records.doubt.as_ref()) {
         bail!(
             "nothing was returned, because members may have earned some of the contract's {amount}; {doubt}. If the other peers are gone for good, add {} --leave-unpaid",
+            contract.address
+        );
+    }
+    let earned = records
+        .filter(|records| records.all.is_followed_from(&contract.last))
+        .and_then(|records| records.earned);
+    let unsigned = earned.map_or(0, |points| {
+        funds.cost(points).saturating_sub(funds.cost(contract.points()))
+    });
+    if unsigned > 0 {
+        bail!(
+            "nothing was returned, because members have earned {} of the contract's {amount} with points that are not signed yet. End the run with `murmur propose --end`, and pay them; or add {} --leave-unpaid",
+            funds.token.amount(unsigned.min(left)),
             contract.address
         );
     }
