@@ -32,7 +32,6 @@ pub struct Name(String);
 
 /// Why a text is no name.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum NameError {
     #[error("expected at most {MAX_NAME} characters, found {0}")]
     Long(usize),

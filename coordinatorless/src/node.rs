@@ -54,7 +54,7 @@ pub use context::{NodeConfig, NodeError};
 pub use disk::old_snapshots::{max_old_snapshots, old_snapshots};
 pub use disk::snapshots::snapshots;
 pub use disk::storage::ACCUMULATOR_BRANCHES;
-pub use driver::{Command, Node, NodeBuilder, NodeStatus};
+pub use driver::{Command, Node, NodeOptions, NodeStatus};
 pub use exchange::fetch::transfer_timeout;
 pub use joining::lobby::{Arrival, Caller, Lobby, Reception};
 pub use joining::{join, key_use, past};

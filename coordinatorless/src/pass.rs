@@ -122,7 +122,6 @@ impl Credential {
 
 /// Why a private run does not admit a peer. The text addresses that peer's user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Refusal {
     NoPass,
     Invalid,

@@ -90,7 +90,6 @@ pub struct Report {
 
 /// The results of [`measure`].
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Measured {
     pub report: Report,
     /// `None` if the conditions have no lines.

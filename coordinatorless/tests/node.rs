@@ -224,6 +224,7 @@ async fn node_of(secret: [u8; 32], dir: &Path, config: RunConfig) -> (Node, Ends
     let (notices, _notices) = mpsc::channel(4096);
     let (status, _status) = watch::channel(None);
     let node = Node {
+        options: Default::default(),
         config: NodeConfig {
             run: Arc::new(config),
             secret,
@@ -234,7 +235,6 @@ async fn node_of(secret: [u8; 32], dir: &Path, config: RunConfig) -> (Node, Ends
             snapshots: dir.join("snapshots"),
             accumulators: Vec::new(),
             last_round: None,
-            disk_budget: None,
         },
         store: Arc::new(Store::open(dir).unwrap()),
         net,
@@ -270,7 +270,7 @@ async fn a_record_that_the_log_decides_at_the_start_is_applied() {
     let (node, Ends { orders, done, _user }) = node_in(dir.path(), config).await;
     let (told, mut models) = mpsc::channel(64);
     let trainer = std::thread::spawn(move || report_all_as_applied(orders, done, told));
-    let mut running = tokio::spawn(node::NodeBuilder::new(node).run());
+    let mut running = tokio::spawn(node.run());
     let mut rounds = Vec::new();
     while rounds.last().is_none_or(|last| *last < Round(5)) {
         tokio::select! {
@@ -366,7 +366,7 @@ fn rounds_go_on_while_a_snapshot_waits_for_the_disk() {
     config.storage.snapshot_rounds = 1;
     let (node, ends) = runtime.block_on(node_in(dir.path(), config));
     let store = node.store.clone();
-    runtime.spawn(node::NodeBuilder::new(node).run());
+    runtime.spawn(node.run());
     work_until(dir.path(), &ends, Round(0), None, |_| ());
     let (release, held) = std::sync::mpsc::channel::<()>();
     runtime.spawn_blocking(move || held.recv());
@@ -388,7 +388,7 @@ fn restarted_streaming(check: impl FnOnce(&tokio::runtime::Runtime, &Net, node::
     (config.storage.snapshot_rounds, config.verification.audit_permille) = (6, 0);
     (config.timing.train_secs, config.timing.collect_secs) = (10.0, 15.0);
     let (node, ends) = runtime.block_on(node_in(dir.path(), config.clone()));
-    let running = runtime.spawn(node::NodeBuilder::new(node).run());
+    let running = runtime.spawn(node.run());
     work_until(dir.path(), &ends, Round(3), Some(Duration::ZERO), |_| ());
     drop(ends);
     let _ = runtime.block_on(running).unwrap();
@@ -397,7 +397,7 @@ fn restarted_streaming(check: impl FnOnce(&tokio::runtime::Runtime, &Net, node::
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let (node, ends) = runtime.block_on(node_in(dir.path(), config));
     let (net, mut loaded) = (node.net.clone(), None);
-    runtime.spawn(node::NodeBuilder::new(node).run());
+    runtime.spawn(node.run());
     work_until(dir.path(), &ends, Round(3), None, |order| {
         if let TrainerCommand::Load { source, .. } = order {
             loaded = Some(source.clone());

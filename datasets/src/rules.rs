@@ -5,7 +5,6 @@
 /// New data sets follow [`Rules::CURRENT`]. A data set of earlier rules keeps its tokens, but its files may give other ones
 /// today. [`check`](crate::provenance::check) then neither confirms nor refutes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Rules {
     /// The rules of releases up to protocol 15. `sources.json` names no rules.
     First,

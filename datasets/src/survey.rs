@@ -54,7 +54,6 @@ fn guess(files: &[SourceFile], options: &PrepareOptions) -> u64 {
 ///
 /// This type is internal: only Murmur's own crates may use it, and any release may change it.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Survey {
     files: Vec<Measured>,
     packing: Packing,

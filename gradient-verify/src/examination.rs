@@ -25,7 +25,6 @@ pub struct Examiner<'a, E> {
 
 /// The result of [`AuditedRound::examine`].
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Examination {
     /// The first replay.
     pub replay: Replay,

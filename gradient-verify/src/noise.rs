@@ -69,7 +69,6 @@ pub struct Gap {
 
 /// The result of an audit, from the best for the member to the worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Outcome {
     Match,
     /// Rounding explains the difference, but would hide false work as well. This confirms nobody, and refutes an
@@ -95,7 +94,6 @@ impl Outcome {
 
 /// An outcome, and what it rests on.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Weighed {
     pub outcome: Outcome,
     /// The widest gap between the auditor's own replays, if the outcome needed it.

@@ -12,6 +12,7 @@
 //!   auditor (and evaluations)  --evals-->   reporter: events.jsonl, status.json, a line a round
 //! ```
 
+pub(crate) mod accumulators;
 pub(crate) mod archive;
 pub(crate) mod attendance;
 pub(crate) mod compute;
@@ -31,8 +32,9 @@ pub mod round_start;
 pub(crate) mod seating;
 mod serving;
 pub mod settings;
+pub(crate) mod state;
 pub(crate) mod steering;
-pub(crate) mod unpaid;
+mod unpaid;
 pub(crate) mod waiting;
 
 use anyhow::Result;

@@ -69,7 +69,6 @@ const MIN_PAIRS_WEIGHT_BITS: u32 = 14;
 
 /// How the contributions of a round are limited and filtered. It follows from a run's rule and protocol ([`Self::of`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Filter {
     /// [`AggregationRule::Mean`].
     Mean,

@@ -76,7 +76,6 @@ pub fn gpus() -> usize {
 
 /// The driver's description of a GPU.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct GpuInfo {
     pub name: String,
     /// The compute capability, such as `(8, 9)`.

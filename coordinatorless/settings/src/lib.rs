@@ -105,7 +105,6 @@ macro_rules! settings {
 
 /// A setting as its definition describes it.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Setting {
     /// The full key, such as `timing.train_secs`.
     pub key: &'static str,
@@ -122,7 +121,6 @@ pub struct Setting {
 
 /// How the members of a run may change a setting (R32). No such setting may change the shape of a tensor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Amended {
     /// Peers may follow the votes of stewards.
     Followed,

@@ -47,7 +47,6 @@ pub type Weights = BTreeMap<String, u32>;
 /// A data set besides the first one. It has the run's tokenizer and sequence length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct DataSet {
     /// BLAKE3 of the manifest, which describes the data.
     pub manifest: Hash,

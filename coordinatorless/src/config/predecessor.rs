@@ -13,7 +13,6 @@ pub const PREDECESSOR: &str = "predecessor";
 /// The totals include those of the predecessor's own predecessors.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct Predecessor {
     pub run: RunId,
     /// The round of the last record.

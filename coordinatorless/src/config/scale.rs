@@ -18,7 +18,6 @@ const MAX_K: u64 = 1 << 16;
 settings! {
     /// The table `[training.scale]`. A zero turns a rule off.
     #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-    #[non_exhaustive]
     pub struct ScaleConfig in "training.scale" {
         /// Each member adds up to this many steps to a round, so rounds grow with the run. With 0, every round has
         /// `membership.round_batches` steps.
@@ -66,7 +65,6 @@ settings! {
 
 /// The settings of a round that sums by slice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Slicing {
     pub count: usize,
     pub sum_bytes: u64,

@@ -22,7 +22,6 @@ const MAX_LINK: usize = 200;
 settings! {
     /// The table `[training.steering]`.
     #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-    #[non_exhaustive]
     pub struct SteeringConfig in "training.steering" {
         /// Keys that may propose amendments, and whose votes a peer follows unless its user names others.
         /// They have no weight.

@@ -11,7 +11,6 @@ use super::{
 
 /// The tables that amendments can change. Those of a round come from `Charter::typed_settings`.
 #[derive(Debug, PartialEq)]
-#[non_exhaustive]
 pub struct TypedSettings {
     pub timing: TimingConfig,
     pub membership: MembershipConfig,

@@ -39,7 +39,6 @@ const REFUSAL_COUNTS: Duration = Duration::from_secs(120);
 
 /// The peers that a peer talks to.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub enum Access {
     #[default]
     Public,

@@ -48,9 +48,6 @@ pub struct NodeConfig {
     /// The last round in which the peer takes part. It then waits until the other peers have this round's record too,
     /// and stops.
     pub last_round: Option<Round>,
-    /// The peer warns when its blobs take more bytes on disk than this. It still deletes nothing that other peers may
-    /// need (snapshots, R17).
-    pub disk_budget: Option<u64>,
 }
 
 impl NodeConfig {

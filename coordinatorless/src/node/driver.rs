@@ -61,7 +61,11 @@ use crate::store::Store;
 use crate::types::*;
 use crate::wire::{Keys, Scheme};
 
-/// Everything that a node needs. [`NodeBuilder`] runs it.
+/// Everything that a node needs.
+///
+/// The trainer gets each [`ModelSource`](super::ModelSource) without shards, which may be more than the memory holds. It gets
+/// those of one record at a time from [`read_record`](super::read_record). They stay in the blob store for as long as the
+/// trainer has the record.
 pub struct Node {
     pub config: NodeConfig,
     pub store: Arc<Store>,
@@ -75,6 +79,60 @@ pub struct Node {
     pub notices: mpsc::Sender<Notice>,
     /// Receives the status, twice a second.
     pub status: watch::Sender<Option<NodeStatus>>,
+    pub options: NodeOptions,
+}
+
+/// The parts of a node that not every owner needs.
+pub struct NodeOptions {
+    /// Lets the owner take part in amendments. The trainer must take each round's settings from [`Steering::charters`].
+    pub steering: Steering,
+    /// This peer's name, and the names that it has heard.
+    pub naming: Naming,
+    /// The computations for sums by slice.
+    pub summer: Option<Arc<dyn Summer>>,
+    /// The computations for an open run's entry test.
+    pub lottery: Option<Arc<dyn Lottery>>,
+    /// Receives the member that the recent rounds have waited for.
+    pub straggler: watch::Sender<Option<Straggler>>,
+    /// Receives the absent voters without which this peer does not train.
+    pub awaited_voters: watch::Sender<Vec<PeerId>>,
+    /// Receives the news that the model waits for updates or a snapshot, which no peer has delivered.
+    pub lacks_source: watch::Sender<bool>,
+    /// Whether this peer only keeps and serves data. It then neither trains nor audits, and stays after the run's end.
+    pub is_server: bool,
+    /// Whether this peer only stays to pass on its votes or its update. The node then stops by itself.
+    pub stands_by: bool,
+    /// Whether this peer continues without absent voters that may only rest. Its work is discarded if they have gone on.
+    pub goes_on_alone: bool,
+    /// Whether this validator votes after the loss of its log, even if too few others can show that this is safe.
+    pub votes_without_log: bool,
+    /// The longest time for which a validator serves the members that have missed the run's end.
+    pub serves_for: Duration,
+    /// Lets the owner see the peers on their way, and lets a founder wait for them.
+    pub lobby: Lobby,
+    /// The audits that the trainer ends without a verdict, so that the run's end does not wait for them.
+    pub dropped_audits: mpsc::Receiver<AuditTask>,
+}
+
+impl Default for NodeOptions {
+    fn default() -> Self {
+        Self {
+            steering: Steering::default(),
+            naming: Naming::default(),
+            summer: None,
+            lottery: None,
+            straggler: watch::Sender::default(),
+            awaited_voters: watch::Sender::default(),
+            lacks_source: watch::Sender::default(),
+            is_server: false,
+            stands_by: false,
+            goes_on_alone: false,
+            votes_without_log: false,
+            serves_for: Duration::ZERO,
+            lobby: Lobby::default(),
+            dropped_audits: mpsc::channel(1).1,
+        }
+    }
 }
 
 /// A command of the user.
@@ -192,126 +250,7 @@ struct Driver {
     shutdown: Shutdown,
 }
 
-/// Runs a [`Node`], with the parts that not every owner needs.
-///
-/// The trainer gets each [`ModelSource`](super::ModelSource) without shards, which may be more than the memory holds. It gets
-/// those of one record at a time from [`read_record`](super::read_record). They stay in the blob store for as long as the
-/// trainer has the record.
-#[must_use]
-pub struct NodeBuilder {
-    node: Node,
-    steering: Steering,
-    naming: Naming,
-    summer: Option<Arc<dyn Summer>>,
-    lottery: Option<Arc<dyn Lottery>>,
-    straggler: watch::Sender<Option<Straggler>>,
-    awaited_voters: watch::Sender<Vec<PeerId>>,
-    lacks_source: watch::Sender<bool>,
-    is_server: bool,
-    stands_by: bool,
-    goes_on_alone: bool,
-    votes_without_log: bool,
-    serves_for: Duration,
-    lobby: Lobby,
-    dropped_audits: mpsc::Receiver<AuditTask>,
-}
-
-impl NodeBuilder {
-    pub fn new(node: Node) -> Self {
-        Self {
-            node,
-            steering: Steering::default(),
-            naming: Naming::default(),
-            summer: None,
-            lottery: None,
-            straggler: watch::Sender::default(),
-            awaited_voters: watch::Sender::default(),
-            lacks_source: watch::Sender::default(),
-            is_server: false,
-            stands_by: false,
-            goes_on_alone: false,
-            votes_without_log: false,
-            serves_for: Duration::ZERO,
-            lobby: Lobby::default(),
-            dropped_audits: mpsc::channel(1).1,
-        }
-    }
-
-    /// Lets the caller take part in amendments. The trainer must take each round's settings from [`Steering::charters`].
-    pub fn steering(self, steering: Steering) -> Self {
-        Self { steering, ..self }
-    }
-
-    /// Sets this peer's name, and the names that it has heard.
-    pub fn naming(self, naming: Naming) -> Self {
-        Self { naming, ..self }
-    }
-
-    /// Sets the computations for sums by slice.
-    pub fn summer(mut self, summer: Arc<dyn Summer>) -> Self {
-        self.summer = Some(summer);
-        self
-    }
-
-    /// Sets the computations for an open run's entry test.
-    pub fn lottery(mut self, lottery: Arc<dyn Lottery>) -> Self {
-        self.lottery = Some(lottery);
-        self
-    }
-
-    /// Sets the receiver of the member that the recent rounds have waited for.
-    pub fn straggler(self, straggler: watch::Sender<Option<Straggler>>) -> Self {
-        Self { straggler, ..self }
-    }
-
-    /// Sets whether this peer only keeps and serves data. It then neither trains nor audits, and stays after the run's end.
-    pub fn serving_only(self, is_server: bool) -> Self {
-        Self { is_server, ..self }
-    }
-
-    /// Sets whether this peer only stays to pass on its votes or its update. The node then stops by itself.
-    pub fn standing_by(self, stands_by: bool) -> Self {
-        Self { stands_by, ..self }
-    }
-
-    /// Sets whether this peer continues without absent voters that may only rest. Its work is discarded if they have gone on.
-    pub fn going_on_alone(self, goes_on_alone: bool) -> Self {
-        Self { goes_on_alone, ..self }
-    }
-
-    /// Sets whether this validator votes after the loss of its log, even if too few others can show that this is safe.
-    pub fn voting_without_log(self, votes_without_log: bool) -> Self {
-        Self {
-            votes_without_log,
-            ..self
-        }
-    }
-
-    /// Sets the longest time for which a validator serves the members that have missed the run's end.
-    pub fn serving_latecomers(self, serves_for: Duration) -> Self {
-        Self { serves_for, ..self }
-    }
-
-    /// Sets the receiver of the absent voters without which this peer does not train.
-    pub fn awaited_voters(self, awaited_voters: watch::Sender<Vec<PeerId>>) -> Self {
-        Self { awaited_voters, ..self }
-    }
-
-    /// Sets the receiver of the news that the model waits for updates or a snapshot, which no peer has delivered.
-    pub fn lacks_source(self, lacks_source: watch::Sender<bool>) -> Self {
-        Self { lacks_source, ..self }
-    }
-
-    /// Lets the caller see the peers on their way, and lets a founder wait for them.
-    pub fn lobby(self, lobby: Lobby) -> Self {
-        Self { lobby, ..self }
-    }
-
-    /// Takes the audits that the trainer ends without a verdict, so that the run's end does not wait for them.
-    pub fn dropped_audits(self, dropped_audits: mpsc::Receiver<AuditTask>) -> Self {
-        Self { dropped_audits, ..self }
-    }
-
+impl Node {
     /// Runs the node until its user stops it, its last round is done, or an error ends it. It also stops if its run has ended,
     /// lacks the members to end, or changes to a protocol that this program does not know.
     pub fn run(self) -> BoxFuture<'static, Result<(), NodeError>> {
@@ -342,7 +281,7 @@ fn next_sequence(store: &Store) -> Result<u64, NodeError> {
 }
 
 impl Driver {
-    async fn new(builder: NodeBuilder) -> Result<Self, NodeError> {
+    async fn new(node: Node) -> Result<Self, NodeError> {
         let Node {
             config,
             store,
@@ -352,12 +291,13 @@ impl Driver {
             commands,
             notices,
             status,
-        } = builder.node;
+            options,
+        } = node;
         let keys = Keys::new(config.secret, Scheme::Ed25519);
         let agreed = agreed_config(&config.run, &store)?;
         let (chain, history) = read_chain(&agreed, &store)?;
         keeper::prepare(store.clone(), config.run.clone(), agreed.id()).await?;
-        builder.steering.charters().note(&chain);
+        options.steering.charters().note(&chain);
         let (branch, round) = (chain.agreed.branch, chain.agreed.round);
         // A member that has lost its write-ahead log observes for one round: it signs nothing (restart, R19). A new
         // peer, and every peer of a new run, has signed nothing yet and need not observe.
@@ -382,16 +322,16 @@ impl Driver {
             cache: None,
         })
         .with_pass(net.guest())
-        .serving_only(builder.is_server)
-        .standing_by(builder.stands_by)
-        .going_on_alone(builder.goes_on_alone)
-        .voting_without_log(builder.votes_without_log)
+        .serving_only(options.is_server)
+        .standing_by(options.stands_by)
+        .going_on_alone(options.goes_on_alone)
+        .voting_without_log(options.votes_without_log)
         .with_accumulators(&accumulators)
         .recalling(matches::read(&store)?)
         .recalling_pooled(matches::read_pooled(&store)?)
-        .waiting(builder.lobby.is_waiting());
+        .waiting(options.lobby.is_waiting());
         let has_ended = state.chain().has_ended(&config.run);
-        builder.lobby.follow(state.is_waiting(), has_ended);
+        options.lobby.follow(state.is_waiting(), has_ended);
         let storage = Storage::open(&config, &net, &store, round).await?;
         let mut tasks = JoinSet::new();
         let lost = restore_files(net.clone(), store.clone(), own_files(&config, &store));
@@ -400,23 +340,23 @@ impl Driver {
             true => lost.await,
             false => drop(tasks.spawn(lost.map(|()| TaskOutcome::Nothing))),
         }
-        answers::serve(&net, &store, &config.run, builder.lobby.clone());
+        answers::serve(&net, &store, &config.run, options.lobby.clone());
         let keeper = keeper::run(net.clone(), store.clone(), config.run.clone(), agreed.id());
         tasks.spawn(keeper.map(|()| TaskOutcome::Nothing));
         let decided = watch::Sender::new(round);
         let reader = Reader::new(&agreed);
         let mut driver = Self {
-            latecomers: Latecomers::open(&store, builder.serves_for, has_ended)?,
+            latecomers: Latecomers::open(&store, options.serves_for, has_ended)?,
             audits: Audits::new(store.traces()?, decided.subscribe()),
             uploads: OpeningUploads::default(),
             speed_tests: SpeedTests::new(trainer.check_speed.clone()),
-            entry_test: builder
+            entry_test: options
                 .lottery
                 .map(|lottery| EntryTest::new(lottery, decided.subscribe())),
             fetcher: Fetcher::new(trainer.check.clone()),
             jobs: Jobs::new(decided.subscribe()),
             fork_search: ForkSearch::default(),
-            naming: builder.naming,
+            naming: options.naming,
             sync: ModelSync::new(),
             storage,
             context: Context {
@@ -428,8 +368,8 @@ impl Driver {
                 net,
                 members: Vec::new(),
                 loans: Loans::default(),
-                steering: builder.steering,
-                summer: builder.summer,
+                steering: options.steering,
+                summer: options.summer,
             },
             state,
             trainer,
@@ -445,8 +385,8 @@ impl Driver {
             decided,
             training: (0, Round(0)),
             joiners: Joiners::default(),
-            lobby: builder.lobby,
-            dropped_audits: builder.dropped_audits,
+            lobby: options.lobby,
+            dropped_audits: options.dropped_audits,
             bootstrap: Bootstrap::default(),
             reader,
             asked_strangers: Arc::new(Semaphore::new(MAX_ASKED_STRANGERS)),
@@ -454,9 +394,9 @@ impl Driver {
             repeats: Repeats::default(),
             refusals: Refusals::default(),
             waits: Waits::default(),
-            straggler: builder.straggler,
-            awaited_voters: builder.awaited_voters,
-            lacks_source: builder.lacks_source,
+            straggler: options.straggler,
+            awaited_voters: options.awaited_voters,
+            lacks_source: options.lacks_source,
             lost_notices: 0,
             last: None,
             linger,

@@ -169,7 +169,7 @@ pub struct ModelSource {
     pub snapshot: Option<Bytes>,
     /// The snapshot's round (0: genesis).
     pub round: Round,
-    /// The records since, oldest first. They have no shards if the node [streams](super::NodeBuilder).
+    /// The records since, oldest first. They have no shards if the node [streams](super::Node).
     pub records: Vec<RecordWithShards>,
 }
 

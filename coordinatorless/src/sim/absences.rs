@@ -15,7 +15,6 @@ const SPREAD_SECS: f64 = 20.0;
 /// Random absences, one after the other. All members are back after the last one.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[non_exhaustive]
 pub struct Absences {
     pub events: usize,
     /// The first event comes after this many seconds.

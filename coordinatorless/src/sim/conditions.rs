@@ -16,7 +16,6 @@ use crate::spread::MAX_SHARD;
 /// The conditions under which a scenario runs. The default is a new run among friends.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[non_exhaustive]
 pub struct Conditions {
     /// The number of tokens at which the run ends (R31). Peers must then reach the end instead of the scenario's `rounds`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -54,7 +53,6 @@ pub struct Conditions {
 /// The scenario fails if liars gain a third of the votes without ever having a third of the running machines' speed.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[non_exhaustive]
 pub struct Machines {
     /// Groups of peers that share a machine, which has the speed of the first of them. Every other peer has its own.
     pub shared: Vec<Vec<usize>>,
@@ -66,7 +64,6 @@ pub struct Machines {
 /// Each peer's line to the internet, which all its transfers and messages share.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[non_exhaustive]
 pub struct Lines {
     pub up_mbit: f64,
     pub down_mbit: f64,

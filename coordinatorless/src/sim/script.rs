@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 /// The stewards of a simulated run, and the amendments of its users.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[non_exhaustive]
 pub struct Script {
     /// The number of stewards. They are no members, and all peers follow them.
     pub stewards: usize,
@@ -22,7 +21,6 @@ pub struct Script {
 /// An amendment, which its author proposes again until it has passed on the author's branch.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[non_exhaustive]
 pub struct Planned {
     pub at_secs: f64,
     /// The author also waits until the amendment before this one has been in force for so many rounds.

@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[non_exhaustive]
 pub struct SliceTrouble {
     pub liars: Vec<SliceLiars>,
     pub vanish: Vec<Vanishing>,
@@ -13,7 +12,6 @@ pub struct SliceTrouble {
 /// Peers of a scenario with the same attack on sums.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct SliceLiars {
     pub kind: SliceLie,
     pub peers: Vec<usize>,
@@ -21,7 +19,6 @@ pub struct SliceLiars {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum SliceLie {
     /// Publishes wrong sums, and reports a match for those of other liars.
     WrongSum,
@@ -50,7 +47,6 @@ pub enum SliceLie {
 /// Summers of the first slice that crash in a round.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct Vanishing {
     pub round: u64,
     /// How many of the three crash, from the first on.

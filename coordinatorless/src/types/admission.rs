@@ -23,7 +23,6 @@ pub struct Join {
 
 /// The limits of a pass.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[non_exhaustive]
 pub struct Terms {
     /// Number of peers that may join with the pass.
     pub seats: u32,
@@ -35,7 +34,6 @@ pub struct Terms {
 
 /// An inviter's permission for the holders of a key to join.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[non_exhaustive]
 pub struct Pass {
     /// The public key, which names the pass.
     pub key: PeerId,
@@ -46,7 +44,6 @@ pub struct Pass {
 
 /// A pass that is made out to one peer.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[non_exhaustive]
 pub struct Guest {
     pub pass: Pass,
     pub(crate) signature: Signature,

@@ -6,7 +6,6 @@ use super::{Hash, PeerId, Round, RunId, Signature};
 
 /// A proposal to change a run.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-#[non_exhaustive]
 pub struct Amendment {
     pub run: RunId,
     /// The id of the last amendment that has passed, apart from appended portions; zeros if there is none.
@@ -24,7 +23,6 @@ pub struct Amendment {
 
 /// An earlier model to which a run goes back (R33).
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-#[non_exhaustive]
 pub struct Restore {
     /// The round after which the run had this model. 0 stands for the model with which it began.
     pub round: Round,
@@ -37,7 +35,6 @@ pub struct Restore {
 
 /// A vote on an amendment. A yes also says that its signer is ready for the change.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-#[non_exhaustive]
 pub struct Ballot {
     pub amendment: Hash,
     pub yes: bool,

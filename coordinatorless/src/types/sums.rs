@@ -6,7 +6,6 @@ use super::{Contribution, Finding, Hash, MemberSet, PeerId, Signature, Slot};
 
 /// A summer's description of one slice's sum.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-#[non_exhaustive]
 pub struct Sum {
     /// Run, branch and round; view 0.
     pub slot: Slot,
@@ -25,7 +24,6 @@ pub struct Sum {
 
 /// A sum with its summer's signature, as records contain it.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-#[non_exhaustive]
 pub struct SignedSum {
     pub summer: PeerId,
     pub sum: Sum,

@@ -141,7 +141,8 @@ impl Peer {
         std::fs::create_dir_all(&snapshots).unwrap();
         let folder = snapshots.clone();
         std::thread::spawn(move || train(&folder, PeerId(honest(seed).id().0), load, tasks, done));
-        let node = Node {
+        let mut node = Node {
+            options: Default::default(),
             config: NodeConfig {
                 run: Arc::new(config.clone()),
                 secret,
@@ -152,7 +153,6 @@ impl Peer {
                 snapshots,
                 accumulators: Vec::new(),
                 last_round: None,
-                disk_budget: None,
             },
             store: Arc::new(Store::open(dir.path()).unwrap()),
             net: net.clone(),
@@ -175,12 +175,10 @@ impl Peer {
                 log.lock().unwrap().push(notice);
             }
         });
-        let running = match config.to_typed().steering.open {
-            true => node::NodeBuilder::new(node)
-                .lottery(Arc::new(Pretended(net.id())))
-                .run(),
-            false => node::NodeBuilder::new(node).run(),
-        };
+        if config.to_typed().steering.open {
+            node.options.lottery = Some(Arc::new(Pretended(net.id())));
+        }
+        let running = node.run();
         Self {
             addr: net.addr().await,
             run: config.id(),

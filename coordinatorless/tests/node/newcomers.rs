@@ -18,10 +18,7 @@ fn start(node: Node, ends: Ends, last: Round) -> (tokio::task::JoinHandle<bool>,
             let _ = pass_on.send(order);
         }
     });
-    (
-        tokio::spawn(async { node::NodeBuilder::new(node).run().await.is_ok() }),
-        models,
-    )
+    (tokio::spawn(async { node.run().await.is_ok() }), models)
 }
 
 fn lasting_run() -> RunConfig {

@@ -8,7 +8,7 @@ use coordinatorless::config::{AgreedConfig, RunConfig};
 use coordinatorless::journal::stored::{Journal, complete};
 use coordinatorless::journal::{Cause, Entry, Note};
 use coordinatorless::net::Net;
-use coordinatorless::node::{self, join, past};
+use coordinatorless::node::{join, past};
 use coordinatorless::store::Store;
 use coordinatorless::ticket::Ticket;
 use coordinatorless::types::{CertifiedRecord, Round};
@@ -78,7 +78,7 @@ impl Peer {
         write(&node.store);
         let (net, store) = (node.net.clone(), node.store.clone());
         let mut status = node.status.subscribe();
-        tokio::spawn(node::NodeBuilder::new(node).run());
+        tokio::spawn(node.run());
         status.changed().await.unwrap();
         (Self { net, store, _dir: dir }, ends)
     }
@@ -141,7 +141,7 @@ impl Peer {
         (node.net, node.events) = net_in(dirs[1].path(), &run(), [secret; 32]).await;
         node.net.know(founder.net.addr().await);
         (node.config.secret, node.store) = ([secret; 32], self.store.clone());
-        tokio::spawn(node::NodeBuilder::new(node).run());
+        tokio::spawn(node.run());
         let [_, dir] = dirs;
         (ends, dir)
     }

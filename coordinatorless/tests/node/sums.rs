@@ -118,7 +118,9 @@ async fn a_lying_summer_is_convicted_and_the_others_go_on() {
             position,
             lie: lie.clone(),
         });
-        running.spawn(node::NodeBuilder::new(node).summer(summer).run());
+        let mut node = node;
+        node.options.summer = Some(summer);
+        running.spawn(node.run());
     }
     timeout(6 * SOON, statuses[0].wait_for(|_| lie.get().is_some()))
         .await

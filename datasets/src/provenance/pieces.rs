@@ -13,7 +13,6 @@ use crate::system::SharedSystem;
 
 /// A piece of a data set. [`check`](super::check) takes it as a data set, whose sequences [`Pieces::place`] finds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Piece {
     pub manifest: Manifest,
     pub list: Provenance,

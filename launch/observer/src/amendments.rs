@@ -25,7 +25,6 @@ const IMPLIED: &str = "training.steering.";
 /// The content of `amendments.json`. The peer writes it whenever it changes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Amendments {
     pub open: Vec<OpenAmendment>,
     /// Oldest first.
@@ -42,7 +41,6 @@ pub struct Amendments {
 
 /// The content of an amendment.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Motion {
     pub id: Hash,
     pub author: PeerId,
@@ -56,7 +54,6 @@ pub struct Motion {
 
 /// A setting before and after an amendment, with its values in TOML. `None`: the run has no such setting.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct SettingChange {
     pub key: String,
     pub old: Option<String>,
@@ -65,7 +62,6 @@ pub struct SettingChange {
 
 /// The model to which an amendment goes back.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct RestoredModel {
     pub round: u64,
     pub model_root: Hash,
@@ -73,7 +69,6 @@ pub struct RestoredModel {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct OpenAmendment {
     #[serde(flatten)]
     pub motion: Motion,
@@ -99,7 +94,6 @@ pub struct OpenAmendment {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct PassedAmendment {
     #[serde(flatten)]
     pub motion: Motion,
@@ -291,7 +285,6 @@ impl OpenAmendment {
 /// A line of `events.jsonl` about an amendment.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "ev")]
-#[non_exhaustive]
 pub enum AmendmentEvent {
     /// This peer has learned of an amendment.
     #[serde(rename = "amendment_opened")]

@@ -41,7 +41,6 @@ pub fn after_round(dir: &Path, round: Round) -> String {
 /// The run has ended. The peer stops next, unless it is a validator that serves on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "ev", rename = "run_ended")]
-#[non_exhaustive]
 pub struct RunEnded {
     /// The round of the last record.
     pub round: u64,

@@ -244,7 +244,6 @@ pub struct ModelMetrics {
 
 /// Every kind of event that a peer logs. [`Tail`] reads the kinds that [`Event`] lacks as [`Event::Other`].
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum Entry {
     Event(Event),
     Amendment(AmendmentEvent),

@@ -13,7 +13,6 @@ use crate::peer_dir::{read_whole, write_whole};
 const FILE: &str = "sets.json";
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct SetStatus {
     pub name: String,
     /// The hash of the set's manifest.
@@ -56,7 +55,6 @@ pub fn write(dir: &Path, sets: &[SetStatus]) -> Result<()> {
 /// The loss on the held-out text of one set.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(tag = "ev", rename = "set_eval")]
-#[non_exhaustive]
 pub struct SetEval {
     pub round: u64,
     pub set: String,

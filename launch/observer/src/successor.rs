@@ -18,7 +18,6 @@ use crate::peer_dir::PeerDir;
 
 /// The things that a successor takes over from a run, except the model.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Legacy {
     pub predecessor: Predecessor,
     pub carried: Carried,

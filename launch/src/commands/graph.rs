@@ -29,7 +29,6 @@ const RESULTS_FILE: FileKind = FileKind {
 };
 
 #[derive(Debug, Subcommand)]
-#[non_exhaustive]
 pub enum GraphCommand {
     /// Prints the shape of a run's micro-batches as JSON, whatever its model is.
     Shape {

@@ -33,12 +33,12 @@ use self::options::check;
 use self::successor::Source;
 use crate::forecast::{Expected, length_in_words};
 use crate::model::captured::must_have_sandbox;
-use crate::peer::lifecycle::directory::{must_have_no_foreign_files, open_store, restore_run_file};
-use crate::peer::lifecycle::invocation::{Invocation, Mode};
 use crate::peer::lifecycle::supervisor::Supervisor;
 use crate::peer::meet::{self, Meeting};
 use crate::peer::resources::in_memory::InMemory;
 use crate::peer::resources::{capacity, place};
+use crate::peer::state::directory::{must_have_no_foreign_files, open_store, restore_run_file};
+use crate::peer::state::invocation::{Invocation, Mode};
 use crate::peer::{attendance, waiting};
 use crate::run_file::{KindOptions, RunPlan, must_describe_a_run, run_text};
 

@@ -55,11 +55,13 @@ impl Way {
             let codec = codec_of(&plan.model, &training)?;
             ways.extend(Self::whole(&codec, machine, members));
             for sum_k in [chunk / 2, chunk / 4] {
-                let mut scale = ScaleConfig::default();
-                scale.line_mbit = machine.line.slower_mbit();
-                scale.slices = SLICES.min(codec.params().div_ceil(chunk)) as u64;
-                scale.slice_k = k as u64;
-                scale.sum_k = sum_k as u64;
+                let scale = ScaleConfig {
+                    line_mbit: machine.line.slower_mbit(),
+                    slices: SLICES.min(codec.params().div_ceil(chunk)) as u64,
+                    slice_k: k as u64,
+                    sum_k: sum_k as u64,
+                    ..ScaleConfig::default()
+                };
                 ways.extend(Self::sliced(&codec, &scale, machine, members));
             }
         }

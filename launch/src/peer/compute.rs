@@ -1,6 +1,5 @@
 //! The threads that train, audit and evaluate, and what they store.
 
-pub(crate) mod accumulators;
 pub(crate) mod auditor;
 pub(crate) mod checkpoints;
 pub(super) mod contributions;

@@ -282,8 +282,10 @@ mod tests {
             .of_start(),
             None
         );
-        let mut dropped = SetStatus::default();
-        dropped.name = "main".to_owned();
+        let dropped = SetStatus {
+            name: "main".to_owned(),
+            ..SetStatus::default()
+        };
         assert_eq!(
             Learning {
                 sets: vec![dropped],

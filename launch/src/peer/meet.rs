@@ -36,7 +36,7 @@ use self::folder::{Folder, link_files};
 use self::keeper::Keeper;
 use self::slots::{Holds, Slot};
 use self::tickets::Left;
-use super::lifecycle::directory::must_be_free;
+use super::state::directory::must_be_free;
 use crate::peer::resources::place;
 
 /// Time between two looks for the run, while another task creates it.

@@ -66,11 +66,11 @@ use super::context::RunContext;
 use super::copying;
 use super::divergence::Losses;
 use super::learning::Learning;
-use super::lifecycle::invocation::Invocation;
-use super::lifecycle::phase::Role;
-use super::lifecycle::shared::Shared;
 use super::seating::Host;
 use super::serving::Serving;
+use super::state::invocation::Invocation;
+use super::state::phase::Role;
+use super::state::shared::Shared;
 use crate::peer::unpaid::Unpaid;
 use crate::run_file::StepBounds;
 

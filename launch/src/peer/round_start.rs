@@ -12,7 +12,6 @@ use trainer::optimizer::FirstMomentum;
 use super::context::{ReadShards, RunContext};
 
 #[derive(Clone)]
-#[non_exhaustive]
 pub struct RoundStart {
     pub agreed: Vec<f32>,
     /// The optimizer's state, unless members carry their own. Empty stands for zeros.

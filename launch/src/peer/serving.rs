@@ -8,7 +8,7 @@ use observer::output::{count, time};
 use observer::peer_dir::OwnSettings;
 
 use super::attendance::{is_interactive, is_service};
-use super::lifecycle::invocation::{Invocation, Mode};
+use super::state::invocation::{Invocation, Mode};
 
 /// A member may be away for some days.
 const ATTENDED: Duration = Duration::from_secs(7 * 24 * 3600);

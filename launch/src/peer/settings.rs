@@ -17,7 +17,6 @@ use crate::run_file::scale::{line_bytes, slices_for};
 use crate::trainer_config::trainer_of;
 
 /// Everything with which members train, encode, apply and audit one round.
-#[non_exhaustive]
 pub struct Settings {
     pub config: RunConfig,
     pub(crate) typed: TypedSettings,

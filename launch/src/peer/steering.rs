@@ -151,8 +151,10 @@ impl Voter {
         let bars = bars::update(&self.setup, chain, &open);
         open.retain(|one| !withdrawal::is_withdrawal(&one.amendment, &settings));
         let steering = &chain.typed_settings(&context.config).steering;
-        let mut shown = Amendments::default();
-        shown.follows = self.setup.follows.clone().unwrap_or_else(|| steering.stewards.clone());
+        let mut shown = Amendments {
+            follows: self.setup.follows.clone().unwrap_or_else(|| steering.stewards.clone()),
+            ..Amendments::default()
+        };
         let elapsed = micros(self.began.0.elapsed().as_secs_f64());
         let mut plan = self
             .consent

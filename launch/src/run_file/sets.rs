@@ -24,7 +24,6 @@ pub struct PlannedSets {
 
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct PlannedSet {
     pub name: String,
     #[serde(deserialize_with = "one_or_many")]

@@ -69,8 +69,10 @@ fn a_file_that_a_peer_replaces_never_seems_to_be_missing() {
     let home = tempfile::tempdir().unwrap();
     let disk = SharedDisk::mount(home.path());
     assert!(!Amendments::read(&disk.0).paused);
-    let mut paused = Amendments::default();
-    paused.paused = true;
+    let paused = Amendments {
+        paused: true,
+        ..Amendments::default()
+    };
     paused.write(&disk.0).unwrap();
     std::thread::scope(|scope| {
         let peer = scope.spawn(|| {

@@ -34,7 +34,6 @@ const FILES: &str = "files/";
 
 /// Why the folder of a captured model cannot be read.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum CapturedError {
     #[error("{GRAPH}: {0}")]
     Graph(#[from] GraphError),

@@ -21,7 +21,6 @@ pub(crate) fn unpacked(sequences: &[Vec<u32>]) -> Vec<Vec<u32>> {
 
 /// One micro-batch. Each vector is `[micro_batch, seq_len]`.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Batch {
     pub inputs: Vec<i64>,
     /// The token after each input, or -100 if the model is not trained to predict it.

@@ -73,7 +73,6 @@ pub(crate) struct Adapters {
 /// Decides how the inner optimizer treats a parameter; see [`crate::optimizer`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum Group {
     /// Tables of tokens and positions, and the output head.
     Embedding,
@@ -86,7 +85,6 @@ pub enum Group {
 /// A trained tensor of `f32`, under its name in the module.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct Parameter {
     pub name: String,
     pub shape: Vec<i64>,
@@ -96,7 +94,6 @@ pub struct Parameter {
 /// A tensor that training does not change.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct Constant {
     pub name: String,
     pub shape: Vec<i64>,

@@ -8,7 +8,6 @@ use crate::config::{ConfigError, Precision, TrainingConfig, require};
 /// The facts of a graph that a run's settings hold. Peers plan memory, disk and traffic with them before they have the graph.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct Outline {
     /// The BLAKE3 hash of the graph's file in hexadecimal digits, and its length.
     pub hash: String,

@@ -47,7 +47,6 @@ const VARIABLES: [&str; 14] = [
 
 /// The place in which a graph runs, and its limits.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Sandbox {
     /// A program that begins with [`serve_if_asked`](crate::sandbox::serve_if_asked). By default, the one that runs now.
     pub program: PathBuf,

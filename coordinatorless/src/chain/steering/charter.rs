@@ -34,7 +34,6 @@ impl Restore {
 
 /// An amendment that has passed.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub struct Passed {
     pub id: Hash,
     /// The round of the record that contains the amendment. It is in force from the next round on.

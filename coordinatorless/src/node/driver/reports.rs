@@ -78,13 +78,6 @@ impl Driver {
             traffic: self.context.net.traffic(),
             disk: self.context.net.recent_disk_bytes(),
         };
-        if let Some(budget) = self.context.config.disk_budget.filter(|budget| status.disk > *budget) {
-            tracing::warn!(
-                disk = status.disk,
-                budget,
-                "blobs take more disk space than allowed; other peers may need all of them, so none is deleted"
-            );
-        }
         self.status.send_replace(Some(status));
     }
 }

@@ -24,7 +24,6 @@ impl fmt::Debug for dyn Summer {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum SumError {
     /// The bytes are at fault.
     #[error("{0}")]

@@ -20,7 +20,6 @@ const REPEATERS: usize = 2;
 
 /// An open amendment, with the ballots that this peer knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct OpenAmendment {
     pub id: Hash,
     pub amendment: Amendment,

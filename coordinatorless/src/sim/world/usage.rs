@@ -7,7 +7,6 @@ use crate::types::*;
 
 /// The use of time and lines in a run with `[lines]`, until its peers have applied the last record.
 #[derive(Clone, Debug, PartialEq, serde::Serialize)]
-#[non_exhaustive]
 pub struct LineUsage {
     /// The share of all peers' time in which they trained, from 0 to 1. It includes work that no record counted.
     pub training_share: f64,

@@ -24,8 +24,8 @@ use crate::model::base_model::BaseModel;
 use crate::model::learned;
 use crate::model::source::{Installed, Originals};
 use crate::model::start_model::frozen::Frozen;
-use crate::peer::lifecycle::directory::{must_be_free, remove};
 use crate::peer::resources::{capacity, place};
+use crate::peer::state::directory::{must_be_free, remove};
 use crate::run_file::{PlannedSets, RunPlan, Text};
 
 /// Files and folders of a new peer, besides `run.toml`.

@@ -10,7 +10,7 @@ use observer::peer_dir::{MachineOptions, NetworkOptions, OwnSettings, PeerDir};
 use crate::device::{devices, threads};
 use crate::peer::archive;
 use crate::peer::joining::network;
-use crate::peer::lifecycle::directory::open_store;
+use crate::peer::state::directory::open_store;
 
 /// Settings of a peer in a network. An option overrides its environment variable, which overrides `peer.toml`.
 #[derive(Debug, Args)]

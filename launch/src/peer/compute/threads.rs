@@ -28,10 +28,10 @@ use crate::device::{devices, threads};
 use crate::model::captured::must_have_sandbox;
 use crate::peer::context::RunContext;
 use crate::peer::divergence::Losses;
-use crate::peer::lifecycle::directory::OpenPeer;
-use crate::peer::lifecycle::shared::Shared;
 use crate::peer::resources::placed::Placed;
 use crate::peer::resources::{capacity, memory};
+use crate::peer::state::directory::OpenPeer;
+use crate::peer::state::shared::Shared;
 
 /// How long a peer that stops waits for its threads.
 const PATIENCE: Duration = Duration::from_millis(600);

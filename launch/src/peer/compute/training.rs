@@ -34,11 +34,11 @@ use trainer::local_round::{LocalError, LocalRound, RoundInputs, set_threads};
 use trainer::optimizer::learning_rate;
 use trainer::sketch::Sketch;
 
-use super::accumulators::Accumulators;
 use super::speed_test::{self, Prover};
 use super::turns::Turns;
 use crate::device::fault::{Fault, catch, peer_stops};
 use crate::model::captured::failure_in;
+use crate::peer::accumulators::Accumulators;
 use crate::peer::context::{RunContext, batch_indices};
 use crate::peer::data::source::CACHE_WITHHELD;
 use crate::peer::data::text::NOT_HELD;

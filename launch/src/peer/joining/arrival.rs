@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::peer::compute::auditor::Backlog;
-use crate::peer::lifecycle::machine::Machine;
+use crate::peer::state::machine::Machine;
 
 const CALL_EVERY: Duration = Duration::from_secs(1);
 /// A change of this peer's state is told after this time at the latest.

@@ -17,11 +17,11 @@ use super::{admission, arrival, limits, network};
 use crate::model::base_model::BaseModel;
 use crate::model::captured::must_have_sandbox;
 use crate::model::start_model::StartModel;
-use crate::peer::lifecycle::directory::{OpenPeer, complete_follow};
-use crate::peer::lifecycle::machine::Machine;
-use crate::peer::lifecycle::phase::Event;
 use crate::peer::meet::Meeting;
 use crate::peer::resources::capacity;
+use crate::peer::state::directory::{OpenPeer, complete_follow};
+use crate::peer::state::machine::Machine;
+use crate::peer::state::phase::Event;
 use crate::trainer_config::trainer_of;
 
 /// Fills the directory of a new peer. In a cluster, `ticket` has the folder's contacts, and the peer joins with the ticket of

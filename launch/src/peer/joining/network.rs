@@ -28,8 +28,8 @@ use trainer::graph::Graph;
 use super::download::{Meter, download};
 use super::{admission, limits};
 use crate::model::captured::read_graph;
-use crate::peer::lifecycle::directory::OpenPeer;
 use crate::peer::resources::capacity;
+use crate::peer::state::directory::OpenPeer;
 use crate::trainer_config::trainer_of;
 
 /// How long a starting peer waits for its relay.

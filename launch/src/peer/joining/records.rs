@@ -13,8 +13,8 @@ use observer::output::{Progress, count, thousands};
 use observer::peer_dir::PeerDir;
 
 use super::admission;
-use crate::peer::lifecycle::directory::OpenPeer;
 use crate::peer::meet::Meeting;
+use crate::peer::state::directory::OpenPeer;
 
 /// Brings a member to the branch and the state from which its node can continue. `ticket` is one that the user has just given.
 pub async fn catch_up(peer: &OpenPeer, net: &Net, ticket: Option<&Ticket>, meeting: Option<&Meeting>) -> Result<()> {

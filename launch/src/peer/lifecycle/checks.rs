@@ -10,10 +10,10 @@ use observer::peer_dir::OwnSettings;
 use observer::stored_state::newest_state;
 use observer::validators::unfit_option;
 
-use super::directory::OpenPeer;
-use super::invocation::Invocation;
 use crate::peer::duty;
 use crate::peer::resources::capacity;
+use crate::peer::state::directory::OpenPeer;
+use crate::peer::state::invocation::Invocation;
 
 /// Refuses the options that would harm the run, and warns of those that cannot act as the user expects.
 pub fn check_options(peer: &OpenPeer, invocation: &Invocation) -> Result<()> {

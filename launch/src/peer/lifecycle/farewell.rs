@@ -9,8 +9,8 @@ use observer::output::{Progress, quoted, ruined};
 use observer::pay::Pay;
 use observer::peer_dir::{PeerDir, free_disk};
 
-use super::invocation::{Invocation, Mode};
 use crate::peer::compute::checkpoints::better_model;
+use crate::peer::state::invocation::{Invocation, Mode};
 
 /// If a peer fails while its disk has fewer free bytes than this, the full disk counts as the cause.
 const NO_DISK: u64 = 64 << 10;

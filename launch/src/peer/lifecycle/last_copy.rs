@@ -9,11 +9,11 @@ use observer::signals::StopSignal;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::invocation::Mode;
-use super::machine::Machine;
-use super::phase::{Event, Phase, Reason};
-use super::shared::Shared;
 use crate::peer::context::RunContext;
+use crate::peer::state::invocation::Mode;
+use crate::peer::state::machine::Machine;
+use crate::peer::state::phase::{Event, Phase, Reason};
+use crate::peer::state::shared::Shared;
 use crate::peer::{attendance, copying};
 
 /// The longest stay after the SIGINT of a script.

@@ -11,10 +11,10 @@ use observer::signals::StopSignal;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
-use super::machine::Machine;
-use super::phase::{Event, Phase, Reason, Role};
-use super::shared::Shared;
 use crate::peer::attendance;
+use crate::peer::state::machine::Machine;
+use crate::peer::state::phase::{Event, Phase, Reason, Role};
+use crate::peer::state::shared::Shared;
 
 /// The stay ends this long after a signal that no user has typed. Services and scripts wait for 90 seconds, and the last save
 /// must follow.

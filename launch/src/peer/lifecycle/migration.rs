@@ -8,8 +8,8 @@ use coordinatorless::types::PeerId;
 use observer::output::{quoted, usage};
 use observer::stored_state::newest_state;
 
-use super::directory::OpenPeer;
-use super::invocation::Invocation;
+use crate::peer::state::directory::OpenPeer;
+use crate::peer::state::invocation::Invocation;
 
 /// Closes the peer's directory to earlier releases, which cannot read the records that follow.
 ///

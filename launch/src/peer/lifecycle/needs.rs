@@ -7,10 +7,10 @@ use coordinatorless::types::PeerId;
 use observer::names::label;
 use observer::output::{count, thousands};
 
-use super::invocation::Mode;
-use super::phase::{Phase, Reason};
-use super::shared::Shared;
 use crate::peer::copying;
+use crate::peer::state::invocation::Mode;
+use crate::peer::state::phase::{Phase, Reason};
+use crate::peer::state::shared::Shared;
 
 /// Warns if the run cannot go on without the text or the votes of this peer. `last` is its node's last status.
 pub fn warn(shared: &Shared<'_>, last: &NodeStatus) {

@@ -7,10 +7,10 @@ use anyhow::{Context, Result};
 use coordinatorless::chain::audits::AuditTask;
 use coordinatorless::net::NetEvent;
 use coordinatorless::node::{
-    Command, Naming, Node, NodeBuilder, NodeConfig, NodeStatus, Steering, Stop, Straggler, TrainerHandle,
+    Command, Naming, Node, NodeConfig, NodeOptions, NodeStatus, Steering, Stop, TrainerHandle,
 };
 use coordinatorless::notice::Notice;
-use coordinatorless::types::{PeerId, Round};
+use coordinatorless::types::Round;
 use datasets::vocabulary::vocabulary_path;
 use observer::amendments::AmendmentEvent;
 use observer::end::RunEnded;
@@ -20,12 +20,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use trainer::codec::Codec;
 
-use super::directory::OpenPeer;
-use super::phase::Role;
-use super::shared::Shared;
 use super::tasks::Tasks;
 use crate::device::{devices, threads};
-use crate::peer::compute::accumulators::all_accumulators;
+use crate::peer::accumulators::all_accumulators;
 use crate::peer::compute::auditor::Backlog;
 use crate::peer::compute::contributions::Contributions;
 use crate::peer::compute::evaluation::Measured;
@@ -39,6 +36,9 @@ use crate::peer::reporter::Reporter;
 use crate::peer::resources::capacity;
 use crate::peer::resources::in_memory::InMemory;
 use crate::peer::serving;
+use crate::peer::state::directory::OpenPeer;
+use crate::peer::state::phase::Role;
+use crate::peer::state::shared::Shared;
 use crate::peer::steering::{self, Repair, Voter};
 
 /// The node's channels to the network and to the tasks that accompany it.
@@ -65,7 +65,7 @@ impl Parts {
     ///
     /// # Errors
     /// This computer cannot hold the run (exit code 2), or the disk or a device fails.
-    pub fn start(shared: &Shared<'_>, wiring: Wiring, tasks: &Tasks) -> Result<(Node, NodeExtras, Self)> {
+    pub fn start(shared: &Shared<'_>, wiring: Wiring, tasks: &Tasks) -> Result<(Node, Self)> {
         let peer = shared.peer;
         let in_memory = InMemory::restore(&peer.dir, &peer.keys)?;
         must_fit(shared)?;
@@ -81,17 +81,28 @@ impl Parts {
         let (notices_sender, notices) = mpsc::channel(4096);
         let compute = Compute::start(shared, &accumulators, &wiring, Warnings::new(&notices_sender))?;
         let reporter = Reporter::new(shared, log);
-        let extras = NodeExtras {
+        let invocation = &shared.machine.invocation;
+        let options = NodeOptions {
             steering: Steering::new(shared.context.charters().clone()),
             naming,
-            entrant: entrant(shared)?,
+            summer: Some(Arc::new(slices::Summing(shared.context.clone()))),
+            lottery: Some(Arc::new(entrant(shared)?)),
             straggler: reporter.straggler(),
             awaited_voters: reporter.awaited_voters(),
             lacks_source: reporter.lacks_source(),
+            is_server: !shared.trains(),
+            stands_by: shared.role == Role::Standby,
+            goes_on_alone: !invocation.awaits_voters(),
+            votes_without_log: invocation.vote_without_log,
+            serves_for: serving::longest(&peer.local, invocation),
+            lobby: shared.lobby.clone(),
             dropped_audits: compute.dropped_audits,
         };
         let (amendments_sender, amendments) = mpsc::channel(4096);
-        let voter = Voter::new(voter_setup(shared, &extras.steering, amendments_sender), compute.repair);
+        let voter = Voter::new(
+            voter_setup(shared, &options.steering, amendments_sender),
+            compute.repair,
+        );
         let status = shared.status.clone();
         let reports = reporter.run(
             notices,
@@ -109,6 +120,7 @@ impl Parts {
             commands: wiring.commands,
             notices: notices_sender.clone(),
             status: wiring.status,
+            options,
         };
         let parts = Self {
             threads: compute.threads,
@@ -117,7 +129,7 @@ impl Parts {
             reporter: tasks.spawn_blocking("reporter", reports),
             voter: tasks.spawn_blocking("voter", voter.run(shared.status.clone())),
         };
-        Ok((node, extras, parts))
+        Ok((node, parts))
     }
 
     /// Waits for the parts, which end because the node has closed its channels. Returns the threads' result and the event log.
@@ -134,37 +146,6 @@ impl Parts {
         drop(self.notices);
         self.voter.await.context("the voter failed")?;
         Ok((computed, self.reporter.await.context("the reporter failed")?))
-    }
-}
-
-/// The inputs of a node for which the released [`Node`] has no field.
-pub struct NodeExtras {
-    steering: Steering,
-    naming: Naming,
-    entrant: Entrant,
-    straggler: watch::Sender<Option<Straggler>>,
-    awaited_voters: watch::Sender<Vec<PeerId>>,
-    lacks_source: watch::Sender<bool>,
-    dropped_audits: mpsc::Receiver<AuditTask>,
-}
-
-impl NodeExtras {
-    pub fn builder(self, node: Node, shared: &Shared<'_>) -> NodeBuilder {
-        NodeBuilder::new(node)
-            .steering(self.steering)
-            .naming(self.naming)
-            .straggler(self.straggler)
-            .summer(Arc::new(slices::Summing(shared.context.clone())))
-            .lottery(Arc::new(self.entrant))
-            .serving_only(!shared.trains())
-            .standing_by(shared.role == Role::Standby)
-            .going_on_alone(!shared.machine.invocation.awaits_voters())
-            .voting_without_log(shared.machine.invocation.vote_without_log)
-            .serving_latecomers(serving::longest(&shared.peer.local, &shared.machine.invocation))
-            .awaited_voters(self.awaited_voters)
-            .lacks_source(self.lacks_source)
-            .lobby(shared.lobby.clone())
-            .dropped_audits(self.dropped_audits)
     }
 }
 
@@ -298,8 +279,6 @@ fn node_config(shared: &Shared<'_>, accumulators: &Path) -> NodeConfig {
         snapshots: dir.snapshots(),
         accumulators: all_accumulators(accumulators),
         last_round: shared.machine.invocation.last_round.map(Round),
-        // The node need not watch the disk: the reporter warns once when `--max-disk` is exceeded.
-        disk_budget: None,
     }
 }
 

@@ -9,7 +9,7 @@ use clap::Args;
 use observer::commands::rest::RESTING;
 use observer::peer_dir::{MachineOptions, NetworkOptions, PeerDir};
 
-use super::invocation::Invocation;
+use crate::peer::state::invocation::Invocation;
 
 /// Becomes the process of a resting peer. Returns only if that fails.
 pub fn rest(dir: &PeerDir, invocation: &Invocation) -> Result<()> {

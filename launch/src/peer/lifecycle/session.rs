@@ -9,14 +9,9 @@ use coordinatorless::node::{Command, Lobby, NodeStatus};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::directory::OpenPeer;
-use super::invocation::Mode;
 use super::last_copy::LastCopy;
 use super::last_round::LastRound;
-use super::machine::Machine;
 use super::parts::{Parts, Wiring};
-use super::phase::{Event, Phase};
-use super::shared::Shared;
 use super::summary::Summary;
 use super::tasks::Tasks;
 use crate::device::threads;
@@ -26,6 +21,11 @@ use crate::peer::divergence::Losses;
 use crate::peer::joining::admission;
 use crate::peer::joining::arrival::Arriving;
 use crate::peer::meet::Meeting;
+use crate::peer::state::directory::OpenPeer;
+use crate::peer::state::invocation::Mode;
+use crate::peer::state::machine::Machine;
+use crate::peer::state::phase::{Event, Phase};
+use crate::peer::state::shared::Shared;
 use crate::peer::unpaid::Unpaid;
 use crate::peer::{ChangeNode, copying, remedy, waiting};
 
@@ -55,7 +55,7 @@ impl<'a> Session<'a> {
             leave: leave.clone(),
             backlog,
         };
-        let (mut node, extras, parts) = Parts::start(&shared, wiring, &tasks)?;
+        let (mut node, parts) = Parts::start(&shared, wiring, &tasks)?;
         if let Some(change) = self.change {
             node = change(node)?;
         }
@@ -69,7 +69,7 @@ impl<'a> Session<'a> {
         if is_founding && !shared.lobby.is_waiting() {
             parts.threads.finish_models(true, || shared.is_stopping()).await;
         }
-        let ran = tasks.traced("node", extras.builder(node, &shared).run()).await;
+        let ran = tasks.traced("node", node.run()).await;
         if ran.is_ok() {
             parts.threads.finish_models(false, || shared.is_stopping()).await;
         }

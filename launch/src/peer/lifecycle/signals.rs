@@ -7,8 +7,8 @@ use observer::output::{complain, exit};
 use observer::signals::{Signals, StopSignal};
 use tokio::sync::oneshot;
 
-use super::machine::Machine;
-use super::phase::{End, Event, Phase};
+use crate::peer::state::machine::Machine;
+use crate::peer::state::phase::{End, Event, Phase};
 
 /// Listens until it is dropped.
 pub struct Listener {

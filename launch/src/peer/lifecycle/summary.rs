@@ -10,10 +10,10 @@ use observer::events::{Entry, Event, EventLog};
 use observer::output::{describe, exit_code, quoted, ruined};
 
 use super::needs;
-use super::phase::{Outcome, Role};
-use super::shared::Shared;
 use crate::peer::remedy;
 use crate::peer::reporter::ASK_THE_OTHERS;
+use crate::peer::state::phase::{Outcome, Role};
+use crate::peer::state::shared::Shared;
 
 /// The result of a peer's work, with the log that still lacks its last line.
 pub struct Summary {

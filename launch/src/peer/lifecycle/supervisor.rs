@@ -11,20 +11,20 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::checks::check_options;
-use super::directory::OpenPeer;
-use super::invocation::{Invocation, Mode};
-use super::machine::Machine;
 use super::migration;
-use super::phase::{End, Event, PREEMPTED, Phase};
 use super::session::Session;
 use super::signals::{Listener, die_of};
 use super::summary::Summary;
-use super::traffic::TrafficMeter;
 use super::{farewell, restart};
 use crate::peer::ChangeNode;
 use crate::peer::joining::{first_join, network, records};
 use crate::peer::meet::Meeting;
 use crate::peer::resources::place;
+use crate::peer::state::directory::OpenPeer;
+use crate::peer::state::invocation::{Invocation, Mode};
+use crate::peer::state::machine::Machine;
+use crate::peer::state::phase::{End, Event, PREEMPTED, Phase};
+use crate::peer::state::traffic::TrafficMeter;
 
 pub struct Supervisor {
     machine: Arc<Machine>,

@@ -28,9 +28,9 @@ use crate::peer::context::RunContext;
 use crate::peer::copying;
 use crate::peer::divergence::Losses;
 use crate::peer::learning::{Learning, Trouble};
-use crate::peer::lifecycle::directory::OpenPeer;
-use crate::peer::lifecycle::phase::Role;
-use crate::peer::lifecycle::shared::Shared;
+use crate::peer::state::directory::OpenPeer;
+use crate::peer::state::phase::Role;
+use crate::peer::state::shared::Shared;
 
 /// The time that absent voters get to answer before the user hears that this peer waits for them.
 const ANSWER_TIME: Duration = Duration::from_secs(5);

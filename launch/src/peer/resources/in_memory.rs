@@ -18,7 +18,7 @@ use observer::peer_dir::{OwnSettings, PeerDir, free_disk};
 use super::capacity::{bytes_in, memory_for, most_accumulators};
 use super::memory;
 use crate::device::devices;
-use crate::peer::compute::accumulators::{all_accumulators, find_accumulator};
+use crate::peer::accumulators::{all_accumulators, find_accumulator};
 use crate::peer::context::RunContext;
 
 const MEMORY: &str = "/dev/shm";

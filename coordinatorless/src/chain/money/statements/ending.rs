@@ -44,7 +44,6 @@ const MIN_WAIT_ROUNDS: u64 = 4;
 
 /// The purpose of a run's next round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Phase {
     Training,
     /// An amendment has paused the run. Rounds go on, so that members can vote.

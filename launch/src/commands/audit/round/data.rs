@@ -24,7 +24,7 @@ use observer::output::count;
 use observer::peer_dir::PeerDir;
 use tempfile::TempDir;
 
-use crate::peer::compute::accumulators::find_accumulator;
+use crate::peer::accumulators::find_accumulator;
 use crate::peer::context::RunContext;
 use crate::peer::joining::network;
 use crate::peer::resources::in_memory;

@@ -38,7 +38,7 @@ impl OpenPeer {
     ///
     /// # Errors
     /// Another process uses the directory, or `run.toml` was edited (exit code 2). Or the disk fails.
-    pub(super) fn open(dir: PeerDir, mut local: OwnSettings, has_joined: bool) -> Result<Self> {
+    pub(in crate::peer) fn open(dir: PeerDir, mut local: OwnSettings, has_joined: bool) -> Result<Self> {
         let agreed = has_joined.then(|| dir.agreed_config()).transpose()?;
         dir.create()?;
         let store = Arc::new(open_store(&dir)?);
@@ -69,7 +69,7 @@ impl OpenPeer {
         })
     }
 
-    pub(super) fn found(&self) -> Result<Found> {
+    pub(in crate::peer) fn found(&self) -> Result<Found> {
         let has_joined = self.dir.run_file().is_file();
         let allowance = self.allowance();
         Ok(Found {
@@ -100,7 +100,7 @@ impl OpenPeer {
     }
 
     /// Whether this peer has created its run alone, and has not worked in it yet.
-    pub(super) fn is_founding(&self) -> bool {
+    pub(in crate::peer) fn is_founding(&self) -> bool {
         let is_own = |config: RunConfig| config.genesis.iter().all(|founder| founder.id == self.keys.id());
         Status::read(self.dir.path()).is_none() && self.dir.run_config().is_ok_and(is_own)
     }
