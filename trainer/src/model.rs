@@ -1,4 +1,4 @@
-//! The model's forward pass, in one file to be read from top to bottom.
+//! The model, and its forward pass for autograd.
 //!
 //! [`Model`] is a Llama decoder (RMSNorm, RoPE, grouped-query attention, SwiGLU), also with the biases of Qwen2 or the
 //! norms of Qwen3. Or it is GPT-2 (LayerNorm, learned positions, GELU, biases everywhere).

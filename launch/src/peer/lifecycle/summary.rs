@@ -137,6 +137,3 @@ fn newest_model(last: &NodeStatus, records: &Store) -> Option<(Round, Hash)> {
         .is_some_and(|decided| decided.record.model_root == root);
     Some((if is_unchanged { tip } else { round }, root))
 }
-
-#[cfg(test)]
-mod tests {}
