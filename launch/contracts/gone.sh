@@ -58,7 +58,7 @@ send payout state "$poor"
 # A contract refuses the statements before one that it pays in part.
 store "$old" "$PART_ROUND" 1000000
 checked=$(murmur payout check "$old")
-[[ "$checked" == *"part     NOT"* && "$checked" != *"its refund"* && "$checked" != *"only in part"* ]] || fail "check says: $checked"
+[[ "$checked" == *"part     NOT"* && "$checked" != *"its refund"* && "$checked" != *--since* && "$checked" != *"only in part"* ]] || fail "check says: $checked"
 store "$old" "$PART_ROUND" 0
 [[ "$(murmur payout check "$old")" == *"before its refund"* ]] || fail "check does not advise to bring the last statements"
 send payout state "$old"
@@ -76,6 +76,10 @@ checked=$(murmur payout check "$old" --json)
 [[ "$(field ledger_matches <<<"$checked") $(field follows_run <<<"$checked")" == "True False" ]] || fail "check says: $checked; $(tail -n 20 "$place/heir.log")"
 echo "the money that the first signers have stated was paid"
 last_stated=$(murmur payout check "$old" | grep -oP -- '--since \K[0-9]+')
+"$cast" rpc evm_increaseTime $((29 * 24 * 3600)) >/dev/null
+"$cast" rpc evm_mine >/dev/null
+refuses "its signers were away" send payout refund "$old"
+echo "a refund leaves the money for the points that the contract cannot learn of"
 
 offer "$PRICE" "$MONEY" --ticket "$(murmur ticket)" --publish-address --dir "$place/heir"
 new=$(created "$offers" 3)

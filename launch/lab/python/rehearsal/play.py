@@ -185,6 +185,7 @@ class Play:
         # A laptop that wakes goes on with the same start.
         starts = len(computer.logged("started")) + (computer.absence != Act.SLEEP)
         computer.come_back()
+        self.busy_at[computer.name] = time.monotonic()
         self.until(
             f"{computer.name} starts again", lambda: len(computer.logged("started")) >= starts or not computer.is_on()
         )

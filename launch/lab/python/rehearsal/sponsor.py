@@ -8,7 +8,7 @@ from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 
-from .computer import Computer, Failure
+from .computer import Computer, Failure, Json
 
 CONTRACTS = Path(__file__).resolve().parents[3] / "contracts"
 # The key of the first account of every chain of anvil.
@@ -47,8 +47,12 @@ class Sponsor:
                 raise SystemExit("the chain has not started")
             time.sleep(0.1)
         self.coin = json.loads(self.cast("send", "--json", "--private-key", KEY, "--create", tools.coin))["contractAddress"]
-        terms = ["--price", PRICE, "--amount", AMOUNT, "--since", 0, "--ticket", "none", "--trust-one-key"]
-        self.contract = founder.report("offer", "--token", self.coin, *terms, *self.sending)["calls"][-1]["contract"]
+        self.contract = self.offer(founder, since=0)
+
+    def offer(self, peer: Computer, since: int) -> str:
+        terms = ["--price", PRICE, "--amount", AMOUNT, "--since", since, "--ticket", "none", "--trust-one-key"]
+        sent = self.founder.ask("offer", "--token", self.coin, *terms, *self.sending, "--json", "--dir", peer.name)
+        return str(json.loads(sent)["calls"][-1]["contract"])
 
     def cast(self, *words: str) -> str:
         command = [*self.founder.hosts.inside(self.founder.number), self.tools.cast, *words]
@@ -63,7 +67,19 @@ class Sponsor:
         self.cast("rpc", "evm_increaseTime", str(WAITING_SECS))
         self.cast("rpc", "evm_mine")
         done = self.founder.run("payout", "refund", self.contract, *self.sending, "--dir", peer.name)
-        return (done.stdout + done.stderr).strip().rpartition("\n")[2][:150]
+        return (done.stdout + done.stderr).strip().rpartition("\n")[2][:200]
+
+    def check(self, peer: Computer) -> Json:
+        return dict(json.loads(self.founder.ask("payout", "check", self.contract, "--rpc", NODE, "--json", "--dir", peer.name)))
+
+    def replace_contract(self, finished: Computer) -> None:
+        """Does what the book asks of a sponsor whose contract has lost its signers."""
+        if self.check(finished)["waiting_round"]:
+            self.founder.ask("payout", "claim", self.contract, "--all", *self.sending, "--dir", finished.name)
+        answer = self.try_refund(finished)
+        if "its signers were away" not in answer:
+            raise Failure(f"a refund passes over the points that its contract cannot learn of: {answer}")
+        self.contract = self.offer(finished, self.check(finished)["round"])
 
     def settle(self, finished: Computer) -> list[str]:
         """Pays all members and the sponsor after the run's end. Returns the accounts that have got a wrong amount."""
@@ -72,6 +88,8 @@ class Sponsor:
             owed[account] += int(points)
         if not owed:
             raise Failure("the run pays nobody")
+        if not self.check(finished)["follows_run"]:
+            self.replace_contract(finished)
         self.founder.ask("payout", "claim", self.contract, "--all", *self.sending, "--dir", finished.name)
         answer = self.try_refund(finished)
         paid = {account: self.balance(account) for account in owed}

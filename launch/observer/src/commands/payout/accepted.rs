@@ -174,6 +174,11 @@ impl AllSeries {
         reached.round.0.into()
     }
 
+    /// Whether a contract with this last statement is true, but the members have given up on its signers.
+    pub(crate) fn has_left_behind(&self, last: &Statement) -> bool {
+        self.series_of(last).is_some() && !self.is_followed_from(last)
+    }
+
     /// Whether a contract with this last statement is true, and can follow the statements that the members sign now.
     pub fn is_followed_from(&self, last: &Statement) -> bool {
         self.series_of(last).is_some_and(|own| {

@@ -96,7 +96,7 @@ fn check(dir: &PeerDir, all: &AllSeries, contract: &Contract, json: bool) -> Res
             "part     NOT in this peer's records: the contract pays a statement of round {part} in part. Unless this peer is behind, send it no more money"
         );
     }
-    if is_true && !is_followed {
+    if all.has_left_behind(&contract.last) {
         println!("signers  gone: the contract pays what they have signed, but can learn of no later points");
         // The contract refuses statements from before one that it pays in part.
         let reach = all.reach_of(&contract.last, |signed| {
@@ -110,8 +110,8 @@ fn check(dir: &PeerDir, all: &AllSeries, contract: &Contract, json: bool) -> Res
             println!(
                 "         it pays the statement of round {part} only in part; `murmur payout state` names the missing money, which the sponsor should send before a new offer"
             );
-        } else if round > 0 && part.is_none() {
-            println!("         after its refund, the sponsor can pay for those with `murmur offer --since {round}`");
+        } else if (round > 0 || contract.points() == 0) && part.is_none() {
+            println!("         the sponsor can pay for those with `murmur offer --since {round}`");
         }
     }
     print_keys(dir, all, contract.last.voters);

@@ -52,6 +52,17 @@ fn claim(args: &ClaimArgs, dir: &PeerDir, all: &AllSeries, contract: &mut Contra
         ));
     }
     update.apply(contract, &mut funds);
+    if all.has_left_behind(&contract.last) {
+        let limit = format!(
+            "{} pays for no points after round {}, because its signers were away; the sponsor can pay for those by a new offer",
+            contract.address,
+            contract.round()
+        );
+        if contract.round() == 0 && funds.part.is_none() {
+            bail!(limit);
+        }
+        complain(&limit);
+    }
 
     let [whole, part] = stated_points(contract, &funds, dir)?;
     let members = named_members(args, dir, [&whole, &part])?;

@@ -1,9 +1,10 @@
 //! `murmur payout refund`: returns a contract's unearned money to its sponsor.
 
 use alloy_sol_types::SolCall;
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use chrono::DateTime;
 use clap::Args;
+use coordinatorless::chain::statements::Statement;
 use coordinatorless::evm::Address;
 
 use super::accepted::AllSeries;
@@ -68,6 +69,17 @@ impl Records {
             all: AllSeries::read(dir)?,
         })
     }
+
+    /// Returns all points, if no statement can tell them to a contract with this last one. The words give the reason and the remedy.
+    fn unheard_of(&self, last: &Statement) -> Option<(u128, &'static str)> {
+        if self.all.has_left_behind(last) {
+            let signed = || Some(self.all.statements().last()?.statement.points);
+            let why = "it cannot learn of, as its signers were away. Pay them by a new offer, as `murmur payout check` explains; then";
+            return Some((self.earned.or_else(signed)?, why));
+        }
+        let why = "are not signed yet. End the run with `murmur propose --end`, and pay them; or";
+        Some((self.earned.filter(|_| self.all.is_followed_from(last))?, why))
+    }
 }
 
 /// Refuses while the points in `records` would give members some of the money, or while there may be later ones.
@@ -111,16 +123,12 @@ fn refund(args: &RefundArgs, dir: &PeerDir, records: Option<&Records>, contract:
             contract.address
         );
     }
-    let earned = records
-        .filter(|records| records.all.is_followed_from(&contract.last))
-        .and_then(|records| records.earned);
-    let unsigned = earned.map_or(0, |points| {
-        funds.cost(points).saturating_sub(funds.cost(contract.points()))
-    });
-    if unsigned > 0 {
-        bail!(
-            "nothing was returned, because members have earned {} of the contract's {amount} with points that are not signed yet. End the run with `murmur propose --end`, and pay them; or add {} --leave-unpaid",
-            funds.token.amount(unsigned.min(left)),
+    if let Some((points, why)) = records.and_then(|records| records.unheard_of(&contract.last)) {
+        let unpaid = funds.cost(points).saturating_sub(funds.cost(contract.points()));
+        ensure!(
+            unpaid == 0,
+            "nothing was returned, because members have earned {} of the contract's {amount} with points that {why} add {} --leave-unpaid",
+            funds.token.amount(unpaid.min(left)),
             contract.address
         );
     }
