@@ -110,6 +110,10 @@ fn check(dir: &PeerDir, all: &AllSeries, contract: &Contract, json: bool) -> Res
             println!(
                 "         it pays the statement of round {part} only in part; `murmur payout state` names the missing money, which the sponsor should send before a new offer"
             );
+        } else if let Some(waiting) = waiting {
+            println!(
+                "         it can still pay the statement of round {waiting} in part; run `murmur payout state` first"
+            );
         } else if (round > 0 || contract.points() == 0) && part.is_none() {
             println!("         the sponsor can pay for those with `murmur offer --since {round}`");
         }

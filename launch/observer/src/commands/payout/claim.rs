@@ -54,9 +54,8 @@ fn claim(args: &ClaimArgs, dir: &PeerDir, all: &AllSeries, contract: &mut Contra
     update.apply(contract, &mut funds);
     if all.has_left_behind(&contract.last) {
         let limit = format!(
-            "{} pays for no points after round {}, because its signers were away; the sponsor can pay for those by a new offer",
-            contract.address,
-            contract.round()
+            "{} has lost its signers, and pays only for what they have signed; `murmur payout check` tells how the sponsor can pay for the rest",
+            contract.address
         );
         if contract.round() == 0 && funds.part.is_none() {
             bail!(limit);

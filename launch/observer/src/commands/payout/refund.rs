@@ -70,15 +70,19 @@ impl Records {
         })
     }
 
-    /// Returns all points, if no statement can tell them to a contract with this last one. The words give the reason and the remedy.
-    fn unheard_of(&self, last: &Statement) -> Option<(u128, &'static str)> {
-        if self.all.has_left_behind(last) {
-            let signed = || Some(self.all.statements().last()?.statement.points);
-            let why = "it cannot learn of, as its signers were away. Pay them by a new offer, as `murmur payout check` explains; then";
-            return Some((self.earned.or_else(signed)?, why));
-        }
-        let why = "are not signed yet. End the run with `murmur propose --end`, and pay them; or";
-        Some((self.earned.filter(|_| self.all.is_followed_from(last))?, why))
+    /// Returns all points that members have earned, and why a contract with this last statement may not know them, with the remedy.
+    /// A contract with a false statement gets `None`.
+    fn owed_by(&self, last: &Statement) -> Option<(u128, &'static str)> {
+        self.all.series_of(last)?;
+        let signed = || Some(self.all.statements().last()?.statement.points);
+        let why = if !self.all.is_followed_from(last) {
+            "it cannot learn of, as its signers were away. Pay them by a new offer, as `murmur payout check` explains; then"
+        } else if self.earned.is_some() {
+            "are not signed yet. End the run with `murmur propose --end`, and pay them; or"
+        } else {
+            "it cannot take yet. Pay them with `murmur payout claim --all`, which says what is missing; or"
+        };
+        Some((self.earned.or_else(signed)?, why))
     }
 }
 
@@ -123,7 +127,7 @@ fn refund(args: &RefundArgs, dir: &PeerDir, records: Option<&Records>, contract:
             contract.address
         );
     }
-    if let Some((points, why)) = records.and_then(|records| records.unheard_of(&contract.last)) {
+    if let Some((points, why)) = records.and_then(|records| records.owed_by(&contract.last)) {
         let unpaid = funds.cost(points).saturating_sub(funds.cost(contract.points()));
         ensure!(
             unpaid == 0,

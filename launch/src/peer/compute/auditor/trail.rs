@@ -32,7 +32,8 @@ impl Trail {
         let root_before = |at: usize| records[at].decided.record.model_root;
         let held = self.0.take().and_then(|(root, agreed)| {
             let at = (0..records.len()).rfind(|at| root_before(*at) == root)?;
-            Some((at, agreed))
+            // A damaged model must not outlast the next snapshot, and accuse honest members.
+            (context.root(&agreed) == root).then_some((at, agreed))
         });
         let needed = SPARE_MODELS * 4 * context.agreed.total as u64;
         let has_room = memory::free().is_some_and(|free| free.bytes >= needed);
