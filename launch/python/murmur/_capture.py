@@ -52,9 +52,6 @@ def capture(
     with explained("the model cannot be captured", "Write this step with plain operations on tensors"), _prepared(model):
         _must_be_plain(model)
         calls = Calls(model, loss, logits, shape)
-        if _transformers.has_other_frequencies(model):
-            why = f"it has other rotary frequencies for {shape[1]} tokens than for a short text, and a graph has only one set of them"
-            raise Refused(None, f"{why}. Lower seq_len to the model's original_max_position_embeddings")
         doubts = [] if tokenizer is None else _tokenizer.check(tokenizer, calls.tokens)
         module = _Module(model, calls.loss, calls.logits, shape)
         try:
@@ -101,6 +98,9 @@ def _write(module: _Module, folder: Path, groups: Mapping[str, str], tokenizer: 
 
 class _Module:
     def __init__(self, model: torch.nn.Module, loss: Function, logits: Function, shape: tuple[int, int]) -> None:
+        if _transformers.has_other_frequencies(model):
+            why = f"it has other rotary frequencies for {shape[1]} tokens than for a short text, and a graph has only one set of them"
+            raise Refused(None, f"{why}. Lower seq_len to the model's original_max_position_embeddings")
         self.model, self.loss, self.logits, self.shape = model, loss, logits, shape
         self._published = _transformers.published_names(model)
         self.parameters = {name: one for name, one in self.model.named_parameters() if one.requires_grad}

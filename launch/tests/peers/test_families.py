@@ -130,6 +130,10 @@ class Families(unittest.TestCase):
         torch.testing.assert_close(own_logits("--model", source), logits_of(model), atol=1e-4, rtol=0)
         with self.assertRaisesRegex(murmur.Failed, "original_max_position_embeddings"):
             murmur.capture(model, self.home / "graph", seq_len=128, micro_batch=1)
+        (self.home / "a.txt").write_text("".join(f"Line {at} of a short text.\n" for at in range(400)))
+        (self.home / "run.toml").write_text('text = "a.txt"\nmodel.from = "model"\ntraining.seq_len = 128\n')
+        with self.assertRaisesRegex(AssertionError, "original_max_position_embeddings"):
+            call("train", self.home / "run.toml", "--rounds", 1, "--dir", self.home / "run")
 
     def test_a_test_set_is_read_beyond_the_smallest_graph(self):
         publish(self.home / "model", "gpt_neox", TEXT)
