@@ -29,7 +29,7 @@ use self::cheat::{Cheat, corrupt};
 use self::script::ScriptArgs;
 use self::swarm::SwarmArgs;
 use crate::commands::member::PeerOptions;
-use crate::peer::ChangeNode;
+use crate::peer::lifecycle::session::ChangeNode;
 use crate::peer::lifecycle::supervisor::Supervisor;
 
 #[derive(Debug, Args)]

@@ -37,12 +37,6 @@ pub(crate) mod steering;
 mod unpaid;
 pub(crate) mod waiting;
 
-use anyhow::Result;
-use coordinatorless::node::Node;
-
 pub use self::compute::lottery;
 pub use self::compute::speed_test;
 pub use self::data::{mirrors, text};
-
-/// Changes the node, which runs the protocol, before it starts. The demo makes peers cheat this way.
-pub type ChangeNode = Box<dyn FnOnce(Node) -> Result<Node> + Send>;

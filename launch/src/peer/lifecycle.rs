@@ -18,7 +18,7 @@ mod migration;
 mod needs;
 mod parts;
 pub(crate) mod restart;
-mod session;
+pub(crate) mod session;
 mod signals;
 mod summary;
 pub(crate) mod supervisor;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use coordinatorless::net::{Net, NetEvent};
-use coordinatorless::node::{Command, Lobby, NodeStatus};
+use coordinatorless::node::{Command, Lobby, Node, NodeStatus};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -27,7 +27,10 @@ use crate::peer::state::machine::Machine;
 use crate::peer::state::phase::{Event, Phase};
 use crate::peer::state::shared::Shared;
 use crate::peer::unpaid::Unpaid;
-use crate::peer::{ChangeNode, copying, remedy, waiting};
+use crate::peer::{copying, remedy, waiting};
+
+/// Changes the node, which runs the protocol, before it starts. The demo makes peers cheat this way.
+pub type ChangeNode = Box<dyn FnOnce(Node) -> Result<Node> + Send>;
 
 /// The phases from loading to leaving.
 pub struct Session<'a> {

@@ -12,11 +12,10 @@ use tokio::task::JoinSet;
 
 use super::checks::check_options;
 use super::migration;
-use super::session::Session;
+use super::session::{ChangeNode, Session};
 use super::signals::{Listener, die_of};
 use super::summary::Summary;
 use super::{farewell, restart};
-use crate::peer::ChangeNode;
 use crate::peer::joining::{first_join, network, records};
 use crate::peer::meet::Meeting;
 use crate::peer::resources::place;
