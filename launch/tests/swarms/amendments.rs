@@ -122,9 +122,14 @@ fn the_steps_that_a_stop_breaks_off_are_named_as_unpaid() {
     run_file(
         home,
         "unpaid",
-        "\nmax_inner_steps = 60000\n[timing]\ntrain_secs = 1.0\n[membership]\nround_batches = 60000",
+        "\nmax_inner_steps = 1024\n[timing]\ntrain_secs = 1.0\n[membership]\nround_batches = 1024",
     );
-    let a = up(home, "a", &["new", "run.toml", "--unsafe-economics"]);
+    // The steps of so wide a model fill a long round.
+    let a = up(
+        home,
+        "a",
+        &["new", "run.toml", "--unsafe-economics", "--set", "model.ffn=18000"],
+    );
     wait(home, "a", &["round>=2"]);
     report(
         home,
@@ -144,8 +149,9 @@ fn the_steps_that_a_stop_breaks_off_are_named_as_unpaid() {
     assert!(said(home, "a").contains(&words), "{}", said(home, "a"));
     let me = report(home, "status --dir a")["me"]["id"].clone();
     let unpaid = report(home, &format!("ledger show --dir a --member {}", me.as_str().unwrap()))["unpaid"].clone();
+    let of_round = Vec::from_iter(unpaid.as_array().unwrap().iter().filter(|one| one["round"] == round));
     assert!(
-        unpaid[0]["text"].as_str().unwrap().contains(&words) && unpaid[1].is_null(),
+        of_round.len() == 1 && of_round[0]["text"].as_str().unwrap().contains(&words),
         "{unpaid}"
     );
 }

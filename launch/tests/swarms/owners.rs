@@ -214,5 +214,5 @@ fn a_void_invitation_stops_an_owner_and_makes_a_guest_a_stranger() {
         "d",
         "all seats of the pass are taken. This peer takes part as a stranger",
     );
-    assert!(!said(home, "b").contains("void"));
+    assert!(!said(home, "b").contains("of the pass"), "{}", said(home, "b"));
 }
