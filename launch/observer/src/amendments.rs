@@ -47,7 +47,7 @@ pub struct Motion {
     pub reason: String,
     pub changes: Vec<SettingChange>,
     pub restore: Option<RestoredModel>,
-    /// What follows from an open amendment without being named in it, one sentence each.
+    /// The effects of an open amendment that its settings do not name, one sentence each.
     #[serde(default)]
     pub consequences: Vec<String>,
 }

@@ -1,4 +1,4 @@
-//! What all parts of a peer know about it: its command, its directory, its phase, and the values that they share.
+//! The state that all parts of a peer use: its command, its directory, its phase, and its shared values.
 
 pub(crate) mod directory;
 pub(crate) mod invocation;

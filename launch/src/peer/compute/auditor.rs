@@ -186,7 +186,7 @@ pub struct Setup {
     pub stage: tokio::sync::watch::Receiver<Option<Stage>>,
 }
 
-/// What this thread keeps from one audit to the next.
+/// The measurements and the model that this thread keeps from one audit to the next.
 #[derive(Default)]
 struct Kept {
     noise: NoiseMemory,

@@ -9,7 +9,7 @@ use crate::peer::context::{ReadShards, RunContext};
 use crate::peer::resources::memory;
 use crate::peer::round_start::RoundStart;
 
-/// The model is kept only while so many fit into the free memory. An audit takes one more, and a streamed round three.
+/// The trailing model is kept only while this many copies fit into the free memory. An audit takes one more, and a streamed round three.
 const SPARE_MODELS: u64 = 5;
 
 /// An agreed state with its root.
