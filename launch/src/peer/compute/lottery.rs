@@ -33,14 +33,15 @@ pub struct Game<'a> {
 }
 
 impl Game<'_> {
-    /// Computes rows on a device, from the counter `first` on, for as long as they end before the deadline.
+    /// Computes rows on a device, from the counter `first` on, for as long as they end before the deadline. A device without a
+    /// proof goes on beyond it: the deadline leaves time for the delivery, and a late proof is better than none.
     ///
     /// # Errors
     /// The device has failed.
     pub fn play(&self, device: Device, first: u64) -> Result<Winners> {
         let products = RoundedProducts::new(self.factor.columns(), SIDE, MODULUS, device)?;
         let (mut winners, mut next, mut rows, mut took) = (Winners::default(), first, WINNERS as u64, Duration::ZERO);
-        while Instant::now() + took < self.deadline && (self.is_wanted)() {
+        while (Instant::now() + took < self.deadline || winners.proof().is_none()) && (self.is_wanted)() {
             let began = Instant::now();
             self.factor.play(&self.key, next..next + rows, &mut winners, |values| {
                 products.through(values, FIRST, DEPTH, LAST)
@@ -129,6 +130,21 @@ impl Lottery for Entrant {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_busy_device_goes_on_until_it_has_a_proof_or_the_test_is_over() {
+        let factor = &Factor::new(&[5; 32]);
+        for is_open in [true, false] {
+            let game = Game {
+                factor,
+                key: PeerId([1; 32]),
+                deadline: Instant::now(),
+                is_wanted: &|| is_open,
+            };
+            let proof = game.play(Device::Cpu, 0).unwrap().proof();
+            assert_eq!(proof.is_some_and(|proof| factor.check(&game.key, &proof)), is_open);
+        }
+    }
 
     #[test]
     fn a_card_with_wrong_products_is_left_out() {

@@ -123,7 +123,7 @@ impl Prover {
                 deadline: Instant::now() + time,
                 factor: &Factor::new(&order.seed),
                 key: self.me,
-                is_wanted: &|| true,
+                is_wanted: &|| Instant::now() < deadline,
             };
             Ok(game.play(device, 0)?.proof())
         })?;
