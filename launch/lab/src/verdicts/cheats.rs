@@ -9,13 +9,14 @@ use std::fmt;
 use anyhow::Result;
 use coordinatorless::types::Trace;
 use datasets::NO_LOSS;
-use murmur::run_file::RunPlan;
-use tch::{Device, Tensor};
+use tch::Tensor;
+use trainer::config::TrainingConfig;
 use trainer::gradient::Gradients;
+use trainer::local_round::RoundInputs;
+use trainer::model::Model;
 use trainer::optimizer::{Optimizer, clip_scale, learning_rate};
 use trainer::sketch::{SUMS_PER_TOKEN, StepSums};
 
-use super::models::model_on;
 use super::round::{Batch, Trained};
 
 /// A way to save operations, and the percentage that it saves.
@@ -27,39 +28,27 @@ enum Kind {
     SpreadSteps,
     LastSteps,
     HalfBatches,
-    OneSequence,
+    FewSequences,
     NoWeights,
-    HalfWeights,
+    PartWeights,
     ThinWeights,
     SpreadSequences,
 }
 
-impl Kind {
-    /// Returns the eighths of a batch that get a forward and a backward pass, and those that count in the weights'
-    /// gradient.
-    fn eighths(self) -> (usize, usize) {
-        match self {
-            Self::SpreadSteps | Self::LastSteps => (0, 0),
-            Self::HalfBatches => (4, 4),
-            Self::OneSequence => (7, 7),
-            Self::NoWeights => (8, 0),
-            Self::HalfWeights | Self::ThinWeights => (8, 4),
-            Self::SpreadSequences => (8, 8),
-        }
-    }
-}
-
 impl fmt::Display for Saving {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let deed = match self.0 {
-            Kind::SpreadSteps => "skips steps here and there",
-            Kind::LastSteps => "skips the last steps",
-            Kind::HalfBatches => "halves batches",
-            Kind::OneSequence => "drops an eighth of batches",
-            Kind::NoWeights => "skips the weights' gradient",
-            Kind::HalfWeights => "halves the weights' gradient",
-            Kind::ThinWeights => "takes the weights' gradient from every second token",
-            Kind::SpreadSequences => "skips sequences all over each batch",
+        let deed = match (self.0, self.eighths().1) {
+            (Kind::SpreadSteps, _) => "skips steps here and there",
+            (Kind::LastSteps, _) => "skips the last steps",
+            (Kind::HalfBatches, _) => "halves batches",
+            (Kind::FewSequences, 7) => "drops an eighth of batches",
+            (Kind::FewSequences, _) => "drops three eighths of batches",
+            (Kind::NoWeights, _) => "skips the weights' gradient",
+            (Kind::PartWeights, 4) => "halves the weights' gradient",
+            (Kind::PartWeights, _) => "takes the weights' gradient from an eighth of each batch",
+            (Kind::ThinWeights, 4) => "takes the weights' gradient from every second token",
+            (Kind::ThinWeights, _) => "takes the weights' gradient from every eighth token",
+            (Kind::SpreadSequences, _) => "skips sequences all over each batch",
         };
         write!(f, "saves {}%, {deed}", self.1)
     }
@@ -72,9 +61,9 @@ impl Saving {
             SpreadSteps,
             LastSteps,
             HalfBatches,
-            OneSequence,
+            FewSequences,
             NoWeights,
-            HalfWeights,
+            PartWeights,
             ThinWeights,
         ]
         .map(|kind| Self(kind, percent))
@@ -90,9 +79,24 @@ impl Saving {
         self.0 == Kind::SpreadSequences && sequence * percent % 100 < percent
     }
 
-    /// Returns [`Kind::eighths`] for each step of a round.
+    /// Returns the eighths of a changed step's batch that get a forward and a backward pass, and those that count in the
+    /// weights' gradient. A cheat leaves out more of each step if all steps together would save too little.
+    fn eighths(self) -> (usize, usize) {
+        match self.0 {
+            Kind::SpreadSteps | Kind::LastSteps => (0, 0),
+            Kind::HalfBatches => (4, 4),
+            Kind::FewSequences if self.1 <= 12 => (7, 7),
+            Kind::FewSequences => (5, 5),
+            Kind::NoWeights => (8, 0),
+            Kind::PartWeights | Kind::ThinWeights if self.1 <= 16 => (8, 4),
+            Kind::PartWeights | Kind::ThinWeights => (8, 1),
+            Kind::SpreadSequences => (8, 8),
+        }
+    }
+
+    /// Returns [`Self::eighths`] for each step of a round.
     fn plan(self, steps: usize) -> Vec<(usize, usize)> {
-        let (passed, weighed) = self.0.eighths();
+        let (passed, weighed) = self.eighths();
         let saved = 1.0 - (2 * passed + weighed) as f64 / 24.0;
         let changed = ((f64::from(self.1) / 100.0 * steps as f64 / saved).round() as usize).clamp(1, steps);
         let apart = if self.0 == Kind::SpreadSteps {
@@ -112,8 +116,13 @@ impl Saving {
     }
 
     /// Trains a round from `start`. The trace stays empty, because it plays no part in a mismatch.
-    pub fn train(self, run: &RunPlan, start: &[f32], tokens_seen: u64, batches: &[Batch]) -> Result<Trained> {
-        let (training, mut model) = (&run.training, model_on(run, Device::Cpu)?);
+    pub fn train(
+        self,
+        mut model: Model,
+        training: &TrainingConfig,
+        start: &RoundInputs<'_>,
+        batches: &[Batch],
+    ) -> Result<Trained> {
         let mut gradients = Gradients::new(&model, training)?;
         let mut optimizer = Optimizer::new(
             &training.optimizer,
@@ -121,7 +130,11 @@ impl Saving {
             model.layout(),
             model.placement(),
         )?;
-        let (mut params, mut guesser, mut sketches) = (Tensor::from_slice(start), Guesser::default(), Vec::new());
+        if !start.state.is_empty() {
+            optimizer.load_state(start.state)?;
+        }
+        let first = Tensor::from_slice(start.params.unwrap_or_default()).to_device(model.device());
+        let (mut params, mut guesser, mut sketches) = (first.copy(), Guesser::default(), Vec::new());
         let plan = self.plan(batches.len());
         let last = plan.iter().rposition(|(_, weighed)| *weighed > 0);
         for (step, (batch, &(passed, weighed))) in batches.iter().zip(&plan).enumerate() {
@@ -134,7 +147,7 @@ impl Saving {
             if weighed > 0 {
                 let is_thinned = self.0 == Kind::ThinWeights && weighed < passed;
                 let mut part = match is_thinned {
-                    true => every_second_token(batch),
+                    true => one_token_in(8 / weighed, batch),
                     false => first_eighths(batch, weighed),
                 };
                 let is_skipped = |row: usize| self.skips(step * batch.len() + row);
@@ -149,7 +162,7 @@ impl Saving {
                     &mut params,
                     gradient,
                     clip,
-                    share * learning_rate(training, tokens_seen),
+                    share * learning_rate(training, start.tokens_seen),
                 )?;
                 let (found, known) = (gradients.sums(&model)?, sums.inputs.len() * weighed / 8);
                 if !is_thinned {
@@ -163,7 +176,7 @@ impl Saving {
             sketches.push(sums.sketch());
         }
         Ok(Trained {
-            delta: Vec::try_from(Tensor::from_slice(start) - params)?,
+            delta: Vec::try_from(first - params)?,
             sketches,
             trace: Trace::default(),
         })
@@ -178,11 +191,12 @@ fn first_eighths(batch: &Batch, eighths: usize) -> Batch {
     batch
 }
 
-/// Returns the batch without every second target. Its gradient stands in for one that leaves out these tokens' products.
-fn every_second_token(batch: &Batch) -> Batch {
+/// Returns the batch with one target in so many. Its gradient stands in for one that leaves out the other tokens' products.
+fn one_token_in(period: usize, batch: &Batch) -> Batch {
     let mut batch = batch.clone();
-    let tokens = batch.iter_mut().flat_map(|sequence| sequence.iter_mut().step_by(2));
-    tokens.for_each(|token| *token |= NO_LOSS);
+    let tokens = batch.iter_mut().flat_map(|sequence| sequence.iter_mut().enumerate());
+    let dropped = tokens.filter(|(at, _)| at % period != 1);
+    dropped.for_each(|(_, token)| *token |= NO_LOSS);
     batch
 }
 
@@ -227,14 +241,17 @@ mod tests {
 
     #[test]
     fn every_cheat_saves_what_its_name_says() {
-        for (percent, steps) in [(10, 60), (5, 60), (10, 240)] {
+        for (percent, steps) in [(10, 60), (5, 60), (10, 240), (30, 60)] {
             for saving in Saving::all(percent) {
                 let done: usize = saving
                     .plan(steps)
                     .iter()
                     .map(|(passed, weighed)| 2 * passed + weighed)
                     .sum();
-                assert_eq!(100 * (24 * steps - done), percent as usize * 24 * steps, "{saving}");
+                let saved = 100.0 * (1.0 - done as f64 / (24 * steps) as f64);
+                // An eighth of the weights' gradient in all steps saves 29.2%.
+                let slack = if percent == 30 { 0.9 } else { 1e-9 };
+                assert!((saved - f64::from(percent)).abs() < slack, "{saving}: {saved}");
             }
         }
     }

@@ -4,37 +4,37 @@ use std::collections::HashMap;
 use std::time::Instant;
 
 use anyhow::Result;
-use coordinatorless::config::VerificationConfig;
 use coordinatorless::types::Trace;
 use gradient_verify::noise::{Gap, NoiseMemory, Outcome, weigh};
 use gradient_verify::omissions::Sketches;
 use gradient_verify::verdict::distance;
 use murmur::peer::context::RunContext;
-use murmur::run_file::{RunPlan, codec_of};
 use serde::Serialize;
 use tch::Device;
 use trainer::aggregate::Weighted;
-use trainer::codec::{AnyCodec, Codec};
+use trainer::codec::Codec;
 use trainer::config::{Precision, TrainingConfig};
 use trainer::device::gpus;
-use trainer::local_round::{LocalError, RoundInputs, round_in_parts, sketched_round};
+use trainer::local_round::{RoundInputs, round_in_parts, sketched_round};
 use trainer::model::Model;
+use trainer::optimizer::FirstMomentum;
 use trainer::outer_step::OuterStep;
 use trainer::sketch::{Jitter, PartSums, Sketch};
 
 use super::cheats::Saving;
-use super::models::{first_parameters, model_on, other_machines};
+use super::models::{model_on, other_machines};
 use super::round::{Batch, Trained};
+use super::runs::Members;
 
-/// The members whose rounds are judged.
-#[derive(Clone, Copy, Debug)]
-pub enum Members {
-    /// Up to so many, each with another order of sums.
-    Honest(u32),
-    /// All cheats. Some save this percentage of the operations.
-    Saving(u32),
-    /// One cheat, which skips this percentage of each batch.
-    Lazy(u32),
+/// The choices that hold for all runs.
+#[derive(Clone, Copy)]
+pub struct Options<'a> {
+    pub seed: u32,
+    pub has_sketches: bool,
+    /// The device of the auditor and the cheats.
+    pub auditor: Device,
+    /// Words of which a cheat's name must contain one, unless there are none.
+    pub only: &'a [String],
 }
 
 /// The audit of one member's round.
@@ -64,16 +64,13 @@ fn word<S: serde::Serializer>(outcome: &Outcome, to: S) -> Result<S::Ok, S::Erro
 
 /// A run between two rounds.
 pub struct Trial<'a> {
-    text: &'a RunContext,
-    plan: &'a RunPlan,
+    run: &'a RunContext,
     name: String,
-    seed: u32,
-    has_sketches: bool,
-    bounds: VerificationConfig,
-    codec: AnyCodec,
-    /// The round in work, from 1, and the parameters and the accumulator before it.
+    options: Options<'a>,
+    /// The round in work, from 1, and the agreed state, the optimizer's state and the accumulator before it.
     round: u64,
-    params: Vec<f32>,
+    agreed: Vec<f32>,
+    optimizer: Vec<f32>,
     accumulator: Vec<f32>,
     last: Option<Trained>,
     /// The memory of each member's auditor, which audits this member in every round.
@@ -90,29 +87,25 @@ struct Replays {
 }
 
 impl<'a> Trial<'a> {
-    pub fn new(text: &'a RunContext, plan: &'a RunPlan, name: String, seed: u32, has_sketches: bool) -> Result<Self> {
-        let params = first_parameters(plan)?;
+    pub fn new(run: &'a RunContext, name: String, options: Options<'a>) -> Result<Self> {
         Ok(Self {
-            text,
-            plan,
+            run,
             name,
-            seed,
-            has_sketches,
-            bounds: plan.draft()?.verification,
-            codec: codec_of(&plan.model, &plan.training)?,
+            options,
             round: 0,
-            accumulator: vec![0.0; params.len()],
-            params,
+            agreed: run.genesis()?,
+            optimizer: Vec::new(),
+            accumulator: vec![0.0; run.layout.total],
             last: None,
             memories: HashMap::new(),
         })
     }
 
     /// Trains and judges the next round.
-    pub fn next_round(&mut self, members: Members) -> Result<Vec<Case>> {
+    pub fn next_round(&mut self, members: &[Members]) -> Result<Vec<Case>> {
         self.round += 1;
-        let (training, batches) = (&self.plan.training, self.batches(0)?);
-        let first = self.train(Device::Cpu, training, &batches, None)?;
+        let batches = self.batches(0)?;
+        let first = self.replay(&batches, None)?;
         let mut replays = Replays {
             batches,
             first,
@@ -120,76 +113,99 @@ impl<'a> Trial<'a> {
             probed: Vec::new(),
             parts: Vec::new(),
         };
-        let rounds = match members {
-            Members::Honest(most) => self.honest(&replays, most)?,
-            Members::Saving(percent) => self.cheats(&replays, percent)?,
-            Members::Lazy(percent) => {
-                let lazy = Saving::lazy(percent);
-                let trained = lazy.train(self.plan, &self.params, self.tokens_seen(), &replays.batches)?;
-                vec![(lazy.to_string(), trained)]
-            }
-        };
-        let (mut cases, is_honest) = (Vec::new(), matches!(members, Members::Honest(_)));
-        for (name, member) in rounds {
-            let mut memory = self.memories.remove(&name).unwrap_or_default();
-            cases.push(self.judge(&mut replays, (&name, is_honest), &member, &mut memory)?);
-            self.memories.insert(name, memory);
+        let mut cases = Vec::new();
+        for group in members {
+            let rounds = match *group {
+                Members::Honest(most) => self.honest(&replays, most)?,
+                Members::Saving(percent) => self.saving(&replays, &Saving::all(percent))?,
+                Members::Lazy(percent) => self.saving(&replays, &[Saving::lazy(percent)])?,
+            };
+            cases.extend(self.judge_all(&mut replays, rounds, matches!(group, Members::Honest(_)))?);
+        }
+        if members.iter().any(|group| matches!(group, Members::Saving(_))) {
+            let rounds = self.inventing(&replays)?;
+            cases.extend(self.judge_all(&mut replays, rounds, false)?);
         }
         self.advance(replays.first)?;
         Ok(cases)
     }
 
-    /// Returns the rounds of honest members, each with its name: a GPU if there is one, and CPUs that take the batch in
-    /// pieces. A CPU computes TF32 as fp32, so there all members have GPUs.
+    /// Returns the rounds of honest members, each with its name: a GPU if there is one, and devices like the auditor's that
+    /// take the batch in pieces. A CPU computes TF32 as fp32, so there all members have GPUs.
     fn honest(&self, replays: &Replays, most: u32) -> Result<Vec<(String, Trained)>> {
-        let (gpu, training) = (Device::Cuda(0), &self.plan.training);
-        if self.plan.graph().is_some() {
-            let train = |(name, model)| Ok((name, self.train_model(model, training, &replays.batches, None)?));
-            return other_machines(self.plan, most as usize)?
+        let (gpu, training) = (Device::Cuda(0), &self.run.training);
+        if self.run.graph().is_some() {
+            let train = |(name, model)| Ok((name, self.train(model, training, &replays.batches, None)?));
+            return other_machines(self.run, most as usize)?
                 .into_iter()
                 .map(train)
                 .collect();
         }
-        let other = if training.precision == Precision::Tf32 {
-            gpu
-        } else {
-            Device::Cpu
+        let other = match training.precision {
+            Precision::Tf32 => gpu,
+            _ => self.options.auditor,
         };
+        let divisors = (2..=training.batch_sequences).filter(|by| training.batch_sequences.is_multiple_of(*by));
         let ways = (gpus() > 0)
             .then_some((gpu, training.batch_sequences))
             .into_iter()
-            .chain([2, 4, 8].map(|pieces| (other, training.batch_sequences / pieces)));
+            .chain(divisors.map(|pieces| (other, training.batch_sequences / pieces)));
         let train = |(device, micro)| {
             let training = TrainingConfig {
                 micro_batch: Some(micro),
                 ..training.clone()
             };
-            let name = format!("{device:?}, micro_batch {micro}");
-            Ok((name, self.train(device, &training, &replays.batches, None)?))
+            let trained = self.train(model_on(self.run, device)?, &training, &replays.batches, None)?;
+            Ok((format!("{device:?}, micro_batch {micro}"), trained))
         };
         ways.take(most as usize).map(train).collect()
     }
 
-    /// Returns the rounds of all cheats, each with its name.
-    fn cheats(&self, replays: &Replays, percent: u32) -> Result<Vec<(String, Trained)>> {
+    fn is_wanted(&self, cheat: &str) -> bool {
+        let only = self.options.only;
+        only.is_empty() || only.iter().any(|words| cheat.contains(words))
+    }
+
+    /// Returns the rounds of cheats that save a part of the work, each with its name.
+    fn saving(&self, replays: &Replays, ways: &[Saving]) -> Result<Vec<(String, Trained)>> {
+        let train = |way: &Saving| {
+            let model = model_on(self.run, self.options.auditor)?;
+            let train = |inputs: RoundInputs<'_>| way.train(model, &self.run.training, &inputs, &replays.batches);
+            Ok((way.to_string(), self.with_inputs(&[], train)?))
+        };
+        let wanted = ways.iter().filter(|way| self.is_wanted(&way.to_string()));
+        wanted.map(train).collect()
+    }
+
+    /// Returns the rounds of cheats that do none of their work, each with its name.
+    fn inventing(&self, replays: &Replays) -> Result<Vec<(String, Trained)>> {
         let mut all = Vec::new();
-        for saving in Saving::all(percent) {
-            let trained = saving.train(self.plan, &self.params, self.tokens_seen(), &replays.batches)?;
-            all.push((saving.to_string(), trained));
+        if self.is_wanted("other data") {
+            all.push(("other data", self.replay(&self.batches(1)?, None)?));
         }
-        let elsewhere = self.train(Device::Cpu, &self.plan.training, &self.batches(1)?, None)?;
-        all.push(("other data".to_owned(), elsewhere));
-        all.extend(
-            self.last
-                .clone()
-                .map(|last| ("a copy of the last round".to_owned(), last)),
-        );
+        all.extend(self.last.clone().map(|last| ("a copy of the last round", last)));
         let mut garbage = replays.first.clone();
         garbage.delta.reverse();
-        all.push(("garbage with true sketches".to_owned(), garbage.clone()));
+        all.push(("garbage with true sketches", garbage.clone()));
         garbage.delta.fill(0.0);
-        all.push(("zeros with true sketches".to_owned(), garbage));
-        Ok(all)
+        all.push(("zeros with true sketches", garbage));
+        let wanted = all.into_iter().filter(|(name, _)| self.is_wanted(name));
+        Ok(wanted.map(|(name, round)| (name.to_owned(), round)).collect())
+    }
+
+    fn judge_all(
+        &mut self,
+        replays: &mut Replays,
+        rounds: Vec<(String, Trained)>,
+        are_honest: bool,
+    ) -> Result<Vec<Case>> {
+        let mut cases = Vec::new();
+        for (name, member) in rounds {
+            let mut memory = self.memories.remove(&name).unwrap_or_default();
+            cases.push(self.judge(replays, (&name, are_honest), &member, &mut memory)?);
+            self.memories.insert(name, memory);
+        }
+        Ok(cases)
     }
 
     fn judge(
@@ -199,13 +215,13 @@ impl<'a> Trial<'a> {
         member: &Trained,
         memory: &mut NoiseMemory,
     ) -> Result<Case> {
-        let (training, bound) = (&self.plan.training, self.bounds.max_distance);
+        let (training, bound) = (&self.run.training, self.run.config.verification.max_distance);
         let (claim, steps) = (self.gap(member, &replays.first), training.max_inner_steps);
         let known = memory.recall(self.round, steps);
         let mut weighed = weigh(&claim, bound, known.as_ref(), &mut |number| {
             if replays.probes.len() <= number as usize {
-                let seed = (u64::from(self.seed) << 32) + self.round;
-                let probe = self.train(Device::Cpu, training, &replays.batches, Some(Jitter { seed, number }))?;
+                let seed = (u64::from(self.options.seed) << 32) + self.round;
+                let probe = self.replay(&replays.batches, Some(Jitter { seed, number }))?;
                 replays.probes.push(self.gap(&probe, &replays.first));
                 replays.probed.push(probe.sketches);
             }
@@ -213,7 +229,7 @@ impl<'a> Trial<'a> {
         })?;
         if weighed.needs_parts(&claim, false) {
             if replays.parts.is_empty() {
-                let mut model = model_on(self.plan, Device::Cpu)?;
+                let mut model = model_on(self.run, self.options.auditor)?;
                 replays.parts =
                     self.with_inputs(&replays.batches, |inputs| round_in_parts(&mut model, training, inputs))?;
             }
@@ -236,49 +252,47 @@ impl<'a> Trial<'a> {
             noise: weighed.noise.as_ref().map(|noise| noise.whole),
             excess: weighed.noise.as_ref().map(|noise| claim.excess(noise, bound)),
             trace_distance,
-            traces_agree: trace_distance <= self.bounds.trace_bound,
+            traces_agree: trace_distance <= self.run.config.verification.trace_bound,
         })
     }
 
     fn gap(&self, member: &Trained, replay: &Trained) -> Gap {
-        let sketches = if self.has_sketches { &member.sketches[..] } else { &[] };
+        let sketches = if self.options.has_sketches {
+            &member.sketches[..]
+        } else {
+            &[]
+        };
         Gap::new(
-            distance(&member.delta, &replay.delta, &self.params),
+            distance(&member.delta, &replay.delta, self.run.parameters(&self.agreed)),
             sketches,
             &replay.sketches,
         )
     }
 
     fn tokens_seen(&self) -> u64 {
-        let training = &self.plan.training;
+        let training = &self.run.training;
         (self.round - 1) * u64::from(training.max_inner_steps) * training.tokens_per_step()
     }
 
     /// Draws the batches of this round. Each `draw` gives others.
     fn batches(&self, draw: u64) -> Result<Vec<Batch>> {
-        let key = [u64::from(self.seed), self.round, draw].map(u64::to_le_bytes);
+        let key = [u64::from(self.options.seed), self.round, draw].map(u64::to_le_bytes);
         let mut random = blake3::Hasher::new().update(key.as_flattened()).finalize_xof();
         let mut sequence = || {
             let mut bytes = [0; 8];
             random.fill(&mut bytes);
-            let index = u64::from_le_bytes(bytes) % self.text.config.data.sequences;
-            let mut tokens = self.text.text.train(index, Instant::now())?;
-            tokens.truncate(self.plan.training.seq_len + 1);
-            anyhow::Ok(tokens)
+            let index = u64::from_le_bytes(bytes) % self.run.config.data.sequences;
+            self.run.text.train(index, Instant::now())
         };
-        let training = &self.plan.training;
+        let training = &self.run.training;
         let batch = |_| (0..training.batch_sequences).map(|_| sequence()).collect();
         (0..training.max_inner_steps).map(batch).collect()
     }
 
-    fn with_inputs<T>(
-        &self,
-        batches: &[Batch],
-        round: impl FnOnce(RoundInputs<'_>) -> Result<T, LocalError>,
-    ) -> Result<T, LocalError> {
+    fn with_inputs<T>(&self, batches: &[Batch], round: impl FnOnce(RoundInputs<'_>) -> T) -> T {
         round(RoundInputs {
-            params: Some(&self.params),
-            state: &[],
+            params: Some(self.run.parameters(&self.agreed)),
+            state: &self.optimizer,
             tokens_seen: self.tokens_seen(),
             batches: &mut |step| batches.get(step as usize).cloned(),
             keep_going: &mut |_| true,
@@ -286,17 +300,13 @@ impl<'a> Trial<'a> {
         })
     }
 
-    fn train(
-        &self,
-        on: Device,
-        training: &TrainingConfig,
-        batches: &[Batch],
-        jitter: Option<Jitter>,
-    ) -> Result<Trained> {
-        self.train_model(model_on(self.plan, on)?, training, batches, jitter)
+    /// Trains a round as the auditor does.
+    fn replay(&self, batches: &[Batch], jitter: Option<Jitter>) -> Result<Trained> {
+        let model = model_on(self.run, self.options.auditor)?;
+        self.train(model, &self.run.training, batches, jitter)
     }
 
-    fn train_model(
+    fn train(
         &self,
         mut model: Model,
         training: &TrainingConfig,
@@ -314,14 +324,17 @@ impl<'a> Trial<'a> {
 
     /// Compresses the round and moves the model, as a run with one member does.
     fn advance(&mut self, round: Trained) -> Result<()> {
-        let training = &self.plan.training;
-        let codec = self.codec.in_round(training, self.round);
+        let training = &self.run.training;
+        let codec = self.run.codec.in_round(training, self.round);
         let encoded = codec.encode_with(&self.accumulator, &round.delta, 1)?;
         let only = Weighted {
             tokens: 1,
             shards: &encoded.shards,
         };
-        OuterStep::new(training, self.round)?.advance(&mut self.params, &codec, &[only], training.rule.into(), 1)?;
+        let share = self.run.config.to_typed().scale.first_momentum;
+        let momentum = (share > 0.0).then(|| FirstMomentum::before(&self.run.layout, &self.agreed));
+        OuterStep::new(training, self.round)?.advance(&mut self.agreed, &codec, &[only], training.rule.into(), 1)?;
+        self.optimizer = momentum.map_or_else(Vec::new, |momentum| momentum.after(&self.agreed, share));
         (self.accumulator, self.last) = (encoded.accumulator, Some(round));
         Ok(())
     }
