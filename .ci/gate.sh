@@ -108,6 +108,8 @@ build_book() {
   mdbook build --dest-dir "$release/book" "$root/launch/docs"
 }
 
+build_simulated_gpu() { "$root/trainer/tests/simulated_gpu/run.sh" "$binary" doctor --relay none --device cuda; }
+
 check_wheel() {
   # shellcheck source=../launch/python/wheel.sh
   source "$root/launch/python/wheel.sh"
@@ -187,6 +189,8 @@ gate() {
     --*)
       beside steps_without_peers
       beside steps_with_peers
+      # A test without deadlines would build it at the lowest priority, while tests with real peers wait for the lock.
+      step "the simulated GPU builds, with Murmur's kernels" build_simulated_gpu
       rust_tests rest
       say "waiting for the steps that run beside the tests"
       gather

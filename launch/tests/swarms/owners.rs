@@ -16,7 +16,7 @@ use crate::common::{
 const RUN: &str = "
 max_inner_steps = 4
 [timing]
-train_secs = 2.0
+train_secs = 4.0
 [rewards]
 flops_per_token = 1000000";
 const POSTED: &str = "Others can join with: murmur join murmur2";
