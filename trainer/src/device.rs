@@ -29,6 +29,8 @@ unsafe extern "C" {
     fn murmur_load_cuda() -> *const c_char;
     fn murmur_cuda_version() -> c_long;
     fn murmur_allow_tf32(allowed: bool);
+    fn murmur_require_determinism();
+    fn murmur_is_deterministic() -> bool;
     fn murmur_round_bf16_sums_once();
     fn murmur_release_gpu_cache();
 }
@@ -247,6 +249,19 @@ pub fn multiply(out: &Tensor, a: &Tensor, b: &Tensor) -> Result<(), TchError> {
 pub fn allow_tf32(allowed: bool) {
     // SAFETY: this sets one flag of libtorch's. It throws nothing.
     unsafe { murmur_allow_tf32(allowed) };
+}
+
+/// Lets libtorch choose only kernels that repeat their bits, for the rest of the process and in the sandboxes that it starts. An
+/// operator without such a kernel then fails. Murmur's own kernels always repeat their bits.
+pub fn require_determinism() {
+    // SAFETY: this sets two flags of libtorch's. It throws nothing.
+    unsafe { murmur_require_determinism() };
+}
+
+/// Returns whether [`require_determinism`] was called.
+pub fn is_deterministic() -> bool {
+    // SAFETY: this reads one flag of libtorch's. It throws nothing.
+    unsafe { murmur_is_deterministic() }
 }
 
 #[cfg(test)]

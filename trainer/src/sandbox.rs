@@ -14,7 +14,7 @@ use tch::{Device, Kind, Tensor};
 
 use crate::backend::use_plain_on_gpus;
 use crate::cpu::has_onednn;
-use crate::device::{allow_tf32, gpus, load_cuda, release_gpu_cache, why_no_gpu};
+use crate::device::{allow_tf32, gpus, load_cuda, release_gpu_cache, require_determinism, why_no_gpu};
 use crate::gradient::{Figures, Gradients};
 use crate::graph::wire::{Request, receive, send, send_error};
 use crate::graph::{ARGUMENT, Cache, Graph, round_as_pytorch};
@@ -106,12 +106,16 @@ fn start(socket: &mut File) -> Outcome<Device> {
         threads,
         memory,
         is_confined,
+        is_deterministic,
     } = next_request(socket)?
     else {
         return Err("expected the start".into());
     };
     receive::<u8>(socket, 0)?;
     let device = gpu.map_or(Device::Cpu, Device::Cuda);
+    if is_deterministic {
+        require_determinism();
+    }
     if gpu.is_some() {
         load_cuda();
         // libtorch starts with TF32 for convolutions. A round chooses by its precision.

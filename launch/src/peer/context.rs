@@ -20,6 +20,7 @@ use trainer::architecture::Architecture;
 use trainer::checkpoint;
 use trainer::codec::{ACCUMULATOR_LEAF, AnyCodec};
 use trainer::config::TrainingConfig;
+use trainer::device::require_determinism;
 use trainer::graph::Graph;
 use trainer::model::{FrozenModel, Layout, Model, init_adapters, init_flat};
 use trainer::placement::Placement;
@@ -33,7 +34,7 @@ use crate::model::captured::{read_graph, sandboxed};
 use crate::model::start_model::StartModel;
 use crate::peer_files::{dataset, vocabulary};
 use crate::run_file::{codec_of, within_main_memory};
-use crate::trainer_config::{order_seed, trainer_of};
+use crate::trainer_config::{order_seed, seed_of, trainer_of};
 
 /// Takes a record of a [`ModelSource`](coordinatorless::node::ModelSource), and returns it with its shards.
 pub type ReadShards<'a> = &'a dyn Fn(&RecordWithShards) -> Result<RecordWithShards>;
@@ -227,27 +228,25 @@ impl RunContext {
         }
     }
 
-    /// Creates a model that takes the run's trained parameters.
+    /// Creates a model that takes the run's trained parameters. In a run with a seed, a GPU takes deterministic kernels from then on.
     ///
     /// # Errors
     /// The device has too little memory, or the run trains adapters and the file of its start model is damaged.
     pub fn model_on(&self, placement: impl Into<Placement>) -> Result<Model> {
+        let placement = placement.into();
+        if placement.device().is_cuda() && seed_of(&self.config).is_some() {
+            require_determinism();
+        }
         if let Some(graph) = &self.graph {
             // A step that outlasts so many rounds is of no use, whatever its graph declares.
             let patience =
                 Duration::try_from_secs_f64(600.0 + 10.0 * self.config.timing.collect_secs).unwrap_or(Duration::MAX);
-            return sandboxed(
-                graph,
-                self.training.batch_sequences,
-                &placement.into(),
-                self.threads,
-                patience,
-            );
+            return sandboxed(graph, self.training.batch_sequences, &placement, self.threads, patience);
         }
         let Some((lora, frozen)) = self.training.lora.zip(self.frozen()?) else {
             return Ok(Model::new(self.architecture.decoder()?, placement)?);
         };
-        let placement = within_main_memory(&self.architecture, &self.training, placement.into());
+        let placement = within_main_memory(&self.architecture, &self.training, placement);
         Ok(Model::adapting(
             self.architecture.decoder()?,
             lora,

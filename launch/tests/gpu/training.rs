@@ -57,6 +57,22 @@ fn a_resident_round_passes_its_audit_in_each_precision() {
 }
 
 #[test]
+fn a_gpu_repeats_the_bits_of_a_round_in_a_run_with_a_seed() {
+    let home = tempfile::tempdir().unwrap();
+    let (home, gpu) = (home.path(), Gpu::simulated().with("ATOMIC_SUMS", 1));
+    gpu_run(home);
+    for (dir, seed) in [("seeded", &["--set=seed=1"][..]), ("unseeded", &[])] {
+        train(&gpu, home, dir, &[&["--device=cuda"], seed].concat());
+        let status = json(&murmur(home, &["status", "--dir", dir, "--json"]));
+        let member = status["me"]["id"].as_str().unwrap();
+        let audit = ["audit", "--dir", dir, "--round=1", "--member", member];
+        let found = json(&gpu.succeeds(home, &[&audit[..], &["--device=cuda", "--json"]].concat()));
+        assert_eq!(found["verdict"], "match", "{found}");
+        assert_eq!(found["exact"], dir == "seeded", "{found}");
+    }
+}
+
+#[test]
 fn a_round_that_recomputes_passes_its_audit() {
     tiny_rounds_pass(1, "cuda", &[&[RECOMPUTE], &[RECOMPUTE, BF16]]);
 }

@@ -1,5 +1,5 @@
 // Functions of libtorch that its Rust library, tch, does not offer: oneDNN's matrix product inside libtorch, the
-// switch for TF32, loading libtorch's CUDA part, streams, and allocators.
+// switches for TF32 and deterministic kernels, loading libtorch's CUDA part, streams, and allocators.
 #include <ATen/Context.h>
 #include <ATen/ops/from_blob.h>
 #include <ATen/ops/ones.h>
@@ -56,6 +56,15 @@ extern "C" void murmur_allow_tf32(bool allowed) noexcept {
     // The setting stays as it was. libtorch starts with TF32 for convolutions only.
   }
 }
+
+// Lets libtorch choose only kernels that repeat their bits, in the whole process. In the mode that only warns, attention
+// would keep its atomic sums. No pass reads memory before writing it, so new tensors need no filling.
+extern "C" void murmur_require_determinism() noexcept {
+  at::globalContext().setDeterministicFillUninitializedMemory(false);
+  at::globalContext().setDeterministicAlgorithms(true, false);
+}
+
+extern "C" bool murmur_is_deterministic() noexcept { return at::globalContext().deterministicAlgorithms(); }
 
 // Lets bf16 products on CUDA devices round their sums only once, in the whole process. By default, cuBLAS may split a
 // sum and round each part to bf16.

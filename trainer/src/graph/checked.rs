@@ -138,6 +138,12 @@ impl Graph {
         }
     }
 
+    /// Whether libtorch has deterministic kernels for all operations of this graph on a GPU.
+    pub(super) fn can_be_deterministic(&self) -> bool {
+        let mut nodes = self.loss.nodes.iter().chain(&self.logits.nodes);
+        !nodes.any(|node| ["histc", "nll_loss_nd"].contains(&node.op.name))
+    }
+
     pub fn outline(&self) -> &Outline {
         &self.outline
     }

@@ -23,6 +23,7 @@ pub(crate) enum Request {
         threads: usize,
         memory: u64,
         is_confined: bool,
+        is_deterministic: bool,
     },
     /// The graph's file; an empty frame.
     Graph {

@@ -236,6 +236,7 @@ impl Worker {
             threads: sandbox.threads,
             memory: sandbox.memory,
             is_confined: sandbox.is_confined,
+            is_deterministic: crate::device::is_deterministic() && self.graph.can_be_deterministic(),
         };
         // Libraries load slowly from the shared disk of a cluster.
         let patience = sandbox.patience.max(Duration::from_secs(600));

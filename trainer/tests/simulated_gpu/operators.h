@@ -7,6 +7,8 @@
 #include <sys/file.h>
 #include <torch/library.h>
 
+#include <random>
+
 #include "shapes.h"
 
 namespace simulated {
@@ -156,6 +158,10 @@ inline Tensor attention(const Tensor& q, const Tensor& k, const Tensor& v, const
   const bool is_flash = is_half && !mask && q.size(-1) <= 256;
   const bool is_efficient = q.size(1) == k.size(1) && q.size(-1) % (is_half ? 8 : 4) == 0;
   const bool is_fused = (is_flash || is_efficient) && (!is_half || CAPABILITY >= 80);
+  const at::Context& context = at::globalContext();
+  if (is_fused && ATOMIC_SUMS && (!context.deterministicAlgorithms() || context.deterministicAlgorithmsWarnOnly())) {
+    scale = scale.value_or(1 / std::sqrt(static_cast<double>(q.size(-1)))) * (1 + 1e-6 * (std::random_device()() % 8));
+  }
   if (is_fused) return std::get<0>(at::_scaled_dot_product_flash_attention_for_cpu(q, k, v, dropout, causal, mask, scale));
   return std::get<0>(at::_scaled_dot_product_attention_math(q, k, v, mask, dropout, causal, {}, scale, grouped));
 }

@@ -50,6 +50,8 @@ inline const int BROKEN_P2P = std::getenv("NCCL_P2P_DISABLE") != nullptr ? 0 : s
 inline const bool DRY = setting("DRY", 0) != 0;
 // With 1, bf16 products add two rounded halves, unless the program has forbidden that.
 inline const bool SPLIT_BF16 = setting("SPLIT_BF16", 0) != 0;
+// With 1, fused attention differs a little from call to call, unless the program has asked for deterministic kernels.
+inline const bool ATOMIC_SUMS = setting("ATOMIC_SUMS", 0) != 0;
 // With 1, waiting for a whole device has no effect, which causes races.
 inline const bool IGNORE_SYNCHRONIZE = setting("IGNORE_SYNCHRONIZE", 0) != 0;
 
