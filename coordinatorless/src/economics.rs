@@ -33,14 +33,12 @@
 //!      ids can pay all the same, and `murmur new` says so. The formulas leave out excuses, and the proofs of reliable voters;
 //!      `chain/money/standing.rs` states what a cheat gains by them.
 //!
-//! Two more cheats are [`Loophole`]s: `murmur new` warns of them, and creates the run all the same.
+//! One more cheat is a [`Loophole`]: `murmur new` warns of it, and creates the run all the same. A peer has many *sleeping ids*,
+//! which work honestly but little: one batch in a round. Each falsely claims the largest quota once. It risks the pay of only
+//! `V` batches, so this pays if the quota exceeds `q * V`. An id that is younger than `V` rounds risks less still, which no
+//! condition covers. Only probation and the slow growth of its quota hinder such an id.
 //!
-//! - **Sleeping ids.** A peer has many ids that work honestly but little: one batch in a round. Each falsely claims the
-//!   largest quota once. It risks the pay of only `V` batches, so this pays if the quota exceeds `q * V`. An id that is
-//!   younger than `V` rounds risks less still, which no condition covers. Only probation and the slow growth of its
-//!   quota hinder such an id.
-//! - **Small savings.** Audits allow the distance that rounding explains. In bf16, in TF32 and in long rounds,
-//!   a member may therefore leave out a share `s` of its work without any risk, and then earns `1 - c + s * c`.
+//! The conditions leave out savings that rounding hides from an audit. `launch/docs/src/trust.md` states their size.
 //!
 //! `r`, `c` and `alpha` are [`Assumptions`] of the person who creates the run. They are not part of its configuration.
 
@@ -54,14 +52,6 @@ use crate::config::{RewardConfig, VerificationConfig, unopened_costs};
 const SURETY: f64 = 0.99;
 /// Largest `vesting_rounds` that [`Economics::vesting_needed`] tries.
 const MOST_ROUNDS: u32 = 1 << 16;
-
-/// The bound of audits in fp32. Every measured way to save work exceeds it (`launch/lab/results/audits.md`).
-const SHARP_DISTANCE: f64 = 0.01;
-/// Up to this many steps, rounding keeps rounds in fp32 within that bound.
-const SHARP_STEPS: u64 = 60;
-/// The share of the work that a member can save in other rounds without a penalty, by taking the weights' gradient
-/// from only some tokens. Larger savings were not measured; that gradient is a third of the work.
-const UNPUNISHED: f64 = 0.1;
 
 settings! {
     /// Assumptions about participants and machines.
@@ -167,30 +157,17 @@ pub enum Objection {
 
 /// A cheat that pays although all six conditions hold. The text says what to change.
 #[derive(Clone, Copy, Debug, PartialEq, thiserror::Error)]
-pub enum Loophole {
-    #[error(
-        "a peer can keep many identities that mostly sleep, and let each falsely claim {quota} steps once. To make that harder, set membership.max_quota = {quota_allowed}{}",
-        .vesting_needed.map_or(String::new(), |rounds| format!(", or rewards.vesting_rounds = {rounds}"))
-    )]
-    SleepingIds {
-        /// The most batches that a member gets in a round.
-        quota: u64,
-        /// See [`Economics::vesting_against_sleepers`].
-        vesting_needed: Option<u64>,
-        /// The largest quota that does not pay with the run's `vesting_rounds`.
-        quota_allowed: u64,
-    },
-    #[error(
-        "rounding hides small differences from audits, so a member may save {:.0}% of its work or more without a penalty, and then earns at least {}% after costs instead of {}%. To prevent it, train in fp32 with at most {SHARP_STEPS} steps in a round, and leave verification.max_distance out",
-        100.0 * .saved, percent(.earned), percent(.honest)
-    )]
-    SmallSavings {
-        /// The share of the work that it saves.
-        saved: f64,
-        /// The reward after costs, for such a member and for an honest one.
-        earned: f64,
-        honest: f64,
-    },
+#[error(
+    "a peer can keep many identities that mostly sleep, and let each falsely claim {quota} steps once. To make that harder, set membership.max_quota = {quota_allowed}{}",
+    .vesting_needed.map_or(String::new(), |rounds| format!(", or rewards.vesting_rounds = {rounds}"))
+)]
+pub struct Loophole {
+    /// The most batches that a member gets in a round.
+    quota: u64,
+    /// See [`Economics::vesting_against_sleepers`].
+    vesting_needed: Option<u64>,
+    /// The largest quota that does not pay with the run's `vesting_rounds`.
+    quota_allowed: u64,
 }
 
 impl Economics {
@@ -316,24 +293,17 @@ impl Economics {
         (is_sound && vesting_rounds <= f64::from(MOST_ROUNDS)).then_some(vesting_rounds as u64)
     }
 
-    /// Returns the cheats that pay beside those of [`Self::objection`]. `quota` is the most batches that a member gets in
-    /// a round, and `max_distance` the bound of audits.
+    /// Returns the cheat that pays beside those of [`Self::objection`], if there is one. `quota` is the most batches that a member
+    /// gets in a round.
     #[must_use]
-    pub fn loopholes(&self, quota: u64, max_distance: f64) -> Vec<Loophole> {
+    pub fn loophole(&self, quota: u64) -> Option<Loophole> {
         // With a quota of one batch, an id cannot claim more than it usually works.
         let quota_allowed = ((self.caught() * self.vesting_rounds) as u64).max(1);
-        let sleeping = (quota > quota_allowed).then(|| Loophole::SleepingIds {
+        (quota > quota_allowed).then(|| Loophole {
             quota,
             vesting_needed: self.vesting_against_sleepers(quota),
             quota_allowed,
-        });
-        let (saved, cost) = (UNPUNISHED, self.assumed.cost_share);
-        let savings = (max_distance > SHARP_DISTANCE || quota > SHARP_STEPS).then_some(Loophole::SmallSavings {
-            saved,
-            earned: 1.0 - cost + saved * cost,
-            honest: 1.0 - cost,
-        });
-        sleeping.into_iter().chain(savings).collect()
+        })
     }
 
     /// Settings with which cheating would not pay, as advice for the user.
@@ -599,21 +569,15 @@ mod tests {
     fn sleeping_ids_pay_until_either_advised_setting_is_taken() {
         let with = |vesting| economics(100, vesting, Assumptions::default());
         // `q = 1 - e^-(0.1 * 2/3) = 0.064493`, so `q * 64 = 4.1` and `60 / q = 930.3`.
-        let sleeping = Loophole::SleepingIds {
+        let sleeping = Loophole {
             quota: 60,
             vesting_needed: Some(931),
             quota_allowed: 4,
         };
-        assert_eq!(with(64).loopholes(60, 0.01), [sleeping]);
-        let pays = |vesting, quota| !with(vesting).loopholes(quota, 0.01).is_empty();
+        assert_eq!(with(64).loophole(60), Some(sleeping));
+        let pays = |vesting, quota| with(vesting).loophole(quota).is_some();
         assert_eq!([pays(930, 60), pays(931, 60)], [true, false]);
         assert_eq!([pays(64, 5), pays(64, 4), pays(2, 1)], [true, false, false]);
-        let words =
-            "10% of its work or more without a penalty, and then earns at least 28.0% after costs instead of 20.0%";
-        for (quota, bound) in [(60, 0.24), (61, 0.01)] {
-            let found = with(2000).loopholes(quota, bound);
-            assert!(found.len() == 1 && found[0].to_string().contains(words), "{found:?}");
-        }
     }
 
     #[test]

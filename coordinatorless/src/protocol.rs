@@ -91,7 +91,7 @@
 //! | R43 | named validators decide, with one vote each | `chain::validators` |
 //! | R44 | with validators, a round waits for all that train, and every sum is countersigned | `workers`, `chain::countersignatures` |
 //! | R45 | validators sign statements at once, and each new list gets one | `chain::deciders`, `leaving` |
-//! | R46, R47 | the validators' audits follow a member's escrow; every round is opened | `chain::validators`, `audits` |
+//! | R46 to R48 | the validators' audits follow a member's escrow; every round is opened; unclear work is not paid | `chain::validators`, `audits` |
 //! | | speed tests | [`crate::chain::speed_tests`], `speed_tests` |
 //! | | clocks that jump; two processes with one key | [`clock`], `peers` |
 //!
@@ -420,14 +420,14 @@ impl State {
                 round,
                 model_root,
             } => self.applied(branch, round, model_root),
-            Event::Audited(verdict) if self.audits.is_unfair(&self.ctx, &verdict) => {
-                self.audits
-                    .mark_done((verdict.slot.round, verdict.member, verdict.draw));
-                self.continue_training();
-            }
             Event::Audited(verdict) => {
-                self.audits.on_verdict(verdict);
-                self.send_due_verdicts();
+                if self.audits.is_reported(&self.ctx, &verdict) {
+                    self.audits.on_verdict(verdict);
+                    self.send_due_verdicts();
+                } else {
+                    self.audits
+                        .mark_done((verdict.slot.round, verdict.member, verdict.draw));
+                }
                 self.continue_training();
             }
             Event::SpeedAnswered(answer) => {

@@ -296,6 +296,8 @@ pub enum Finding {
     NotOpened,
     /// The replay matches, but the member sent no trace, or one that differs from the auditor's ([`ReplayProof`]).
     TraceWithheld,
+    /// The replay differs by too much for a match, and by too little for a mismatch. Only validators report this (R48).
+    Unclear,
 }
 
 impl Finding {
@@ -307,6 +309,7 @@ impl Finding {
             Self::Mismatch => "mismatch",
             Self::NotOpened => "not_opened",
             Self::TraceWithheld => "trace_withheld",
+            Self::Unclear => "unclear",
         }
     }
 }

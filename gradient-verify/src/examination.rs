@@ -67,13 +67,14 @@ impl AuditedRound<'_> {
 }
 
 impl Examination {
-    /// Returns the verdict to report, or `None` if the auditor stays silent.
+    /// Returns the verdict, or `None` if the round is too noisy for one.
     #[must_use]
     pub fn verdict(&self, order: &AuditTask) -> Option<Verdict> {
         let finding = match self.weighed.outcome {
             Outcome::Match => Finding::Match,
             Outcome::TooNoisy if order.draw > 0 => Finding::Match,
-            Outcome::TooNoisy | Outcome::Unclear => return None,
+            Outcome::TooNoisy => return None,
+            Outcome::Unclear => Finding::Unclear,
             Outcome::Mismatch => Finding::Mismatch,
         };
         Some(about(order, finding, nanos(self.replay.distance)))

@@ -60,6 +60,8 @@ const ENCODE_SECS: f64 = 4.0 / 1.1e9;
 const SPARSE_VALUE_SECS: f64 = 2.0 * 64.0 * 4.0 / 11e9;
 /// The same for a value of a dense contribution; an estimate.
 const DENSE_VALUE_SECS: f64 = 4e-9;
+/// The replays of an audit that matches, with its probes (`launch/lab/results/audits.md`).
+const REPLAYS: f64 = 1.1;
 /// Bytes of a heartbeat without its three sets of members.
 const HEARTBEAT_BYTES: f64 = 162.0;
 /// Bytes per second that each link takes in each direction beside its heartbeats, also in a paused run: headers,
@@ -101,6 +103,8 @@ pub struct Forecast {
     pub exchange_secs: f64,
     /// Time to encode the own contribution, and for the outer step.
     pub compute_secs: f64,
+    /// The mean time to rebuild a round's model from the last snapshot, for an auditor without memory for a trailing model.
+    pub rebuild_secs: f64,
     pub round_secs: f64,
     /// `train_secs / round_secs`.
     pub training_share: f64,
@@ -213,7 +217,8 @@ impl Forecast {
         let contribution_bytes = contribution_bytes(&codec)?;
         let exchange = Exchange::of(members, contribution_bytes, sums);
         let exchange_secs = exchange.secs(machine);
-        let compute_secs = compute_secs(&codec, members, contribution_bytes, sums) / f64::from(machine.cores);
+        let [encode_secs, outer_secs] = compute_secs(&codec, members, contribution_bytes, sums, machine);
+        let compute_secs = encode_secs + outer_secs;
         let prompt_secs = cards.longest_secs() + exchange_secs + compute_secs;
 
         // In a run with validators, the other members audit nothing.
@@ -308,6 +313,7 @@ impl Forecast {
             outer_lr,
             exchange_secs,
             compute_secs,
+            rebuild_secs: outer_secs * config.storage.snapshot_rounds as f64 / 2.0,
             round_secs,
             training_share: train_secs / round_secs,
             meets_deadline: members == 1 || round_secs <= longest_round_secs(&config.timing, all_bytes),
@@ -374,12 +380,12 @@ impl Forecast {
 fn audit_secs(config: &RunConfig, members: usize, machine: &Machine, train_secs: f64, exchange_secs: f64) -> f64 {
     let chance = f64::from(config.verification.audit_permille) / 1000.0 * f64::from(members > 1);
     let (rounds, delay) = match replay_rounds(config) {
-        0 => (1, train_secs),
-        rounds => (rounds, train_secs / rounds as f64 - exchange_secs),
+        0 => (1, REPLAYS * train_secs),
+        rounds => (rounds, REPLAYS * train_secs / rounds as f64 - exchange_secs),
     };
     let anybody = 1.0 - (1.0 - chance.min(1.0)).powi(members as i32 * rounds as i32);
     let wait = delay.min(config.timing.train_secs - train_secs) * f64::from(machine.card.is_cpu());
-    (chance * train_secs).max(anybody * wait)
+    (chance * REPLAYS * train_secs).max(anybody * wait)
 }
 
 fn sparse_k(codec: &AnyCodec) -> Option<usize> {
@@ -413,12 +419,18 @@ fn core_secs(codec: &AnyCodec, added: f64) -> (f64, f64) {
     (params * ENCODE_SECS, params * per_param * added)
 }
 
-/// Returns the seconds that one core needs for a round's encoding and outer step, with contributions of so many `bytes`.
-fn compute_secs(codec: &AnyCodec, members: usize, bytes: u64, sums: Option<(usize, u64)>) -> f64 {
+/// Returns the seconds that a member needs for a round's encoding and for its outer step, with contributions of so many `bytes`.
+fn compute_secs(
+    codec: &AnyCodec,
+    members: usize,
+    bytes: u64,
+    sums: Option<(usize, u64)>,
+    machine: &Machine,
+) -> [f64; 2] {
     // A summer adds its slice of all contributions. Sums take as long as contributions of their length.
     let sliced = |(slices, of_sums)| members as f64 / slices as f64 + of_sums as f64 / bytes as f64;
     let (encode_secs, outer_secs) = core_secs(codec, sums.map_or(members as f64, sliced));
-    encode_secs + outer_secs
+    [encode_secs, outer_secs].map(|secs| secs / f64::from(machine.cores))
 }
 
 /// Returns the bytes that an auditor fetches: the accumulators before and after the round, or samples of them.

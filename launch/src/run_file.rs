@@ -47,7 +47,7 @@ use coordinatorless::config::steering::keys;
 use coordinatorless::config::{
     DataConfig, END_TOKENS, GenesisMember, PREDECESSOR, PROTOCOL, Predecessor, RunConfig, VerificationConfig,
 };
-use coordinatorless::economics::{Assumptions, Economics, Loophole};
+use coordinatorless::economics::{Assumptions, Economics};
 use coordinatorless::internal::sample_size;
 use coordinatorless::types::{Hash, MAX_STEPS};
 use datasets::{PrepareOptions, Reading, Vocabulary};
@@ -516,20 +516,20 @@ impl RunPlan {
     }
 
     /// Checks that cheating does not pay (rule R28 in `coordinatorless/README.md`). Returns the result as a sentence
-    /// for the user, or a warning for each loophole.
+    /// for the user, with a warning if it has a loophole.
     ///
     /// # Errors
     /// Cheating pays, and `allow_unsafe` is not set (exit code 2).
     pub fn check_economics(&self, allow_unsafe: bool) -> Result<String> {
         if self.validated.is_some() {
-            return Ok(self.economics_of_validators());
+            return Ok(kind::AUDITS_OF_VALIDATORS.to_owned());
         }
         let economics = self.economics();
         match economics.objection() {
             None => {
-                let loopholes = economics.loopholes(self.largest_quota(), self.shared.verification.max_distance);
-                let warn = |loophole: &Loophole| format!("\nWarning: some cheating pays in this run: {loophole}.");
-                Ok(AMONG_TRUSTED.to_owned() + &String::from_iter(loopholes.iter().map(warn)))
+                let loophole = economics.loophole(self.largest_quota());
+                let warning = loophole.map(|one| format!("\nWarning: some cheating pays in this run: {one}."));
+                Ok(AMONG_TRUSTED.to_owned() + &warning.unwrap_or_default())
             }
             Some(objection) if allow_unsafe => Ok(format!("Cheating pays in this run: {objection}.")),
             Some(objection) => Err(usage(format!(
@@ -742,7 +742,6 @@ mod tests {
         // `200 / 0.064493 = 3101.1`
         let (vesting, warning) = said(&[]);
         assert!(vesting == 3102 && !warning.contains("mostly sleep"), "{warning}");
-        assert!(warning.contains("10% of its work"), "{warning}");
         assert_eq!(said(&["membership.round_batches=60"]).0, 1500);
         // The second file would be refused with a longer wait, because of wrong audits.
         for set in ["rewards.vesting_rounds=1500", "economics.false_positives=0.001"] {
@@ -755,7 +754,7 @@ mod tests {
         }
         let short = |set| said(&["membership.round_batches=60", set]).1;
         assert_eq!(short("training.precision=fp32"), AMONG_TRUSTED);
-        assert!(short("training.precision=bf16").contains("10% of its work"));
+        assert_eq!(short("training.precision=bf16"), AMONG_TRUSTED);
     }
 
     #[test]

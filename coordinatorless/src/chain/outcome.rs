@@ -43,7 +43,7 @@ pub(super) enum Outcome {
         member: PeerId,
         round: Round,
     },
-    /// A member has not shown its work, and loses points.
+    /// A member has not shown its work, or its work is unclear. It loses points.
     Unpaid {
         member: PeerId,
         round: Round,
@@ -87,4 +87,6 @@ pub(super) enum Loss {
     RoundAnd(Range<u64>),
     /// A multiple of the round's claim of so many tokens.
     Penalty(u64),
+    /// The pay for so many tokens, and at least that of the round.
+    Tokens(u64),
 }

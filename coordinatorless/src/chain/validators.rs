@@ -11,6 +11,7 @@
 //! | `list` | how the list changes |
 //! | `escrow`, `budget` | how often a member is audited, and how many batches it gets (R46) |
 //! | `openings` | what follows if a member does not open a round (R47) |
+//! | `unclear` | what follows if audits of a member keep ending unclear (R48) |
 //! | `disputes` | who decides an accusation |
 
 pub(crate) mod budget;
@@ -18,6 +19,7 @@ mod disputes;
 pub mod escrow;
 mod list;
 pub(crate) mod openings;
+pub(crate) mod unclear;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -30,7 +32,7 @@ pub struct Validators {
     plans: Vec<AuditPlan>,
 }
 
-/// The audits of one round that can still be audited.
+/// The audits of one round that can still be audited or penalized.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 struct AuditPlan {
     round: Round,

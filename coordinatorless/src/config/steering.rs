@@ -54,6 +54,10 @@ settings! {
         /// With 0, it is half of `membership.max_quota`.
         #[serde(skip_serializing_if = "is_default")]
         pub audit_steps: u64 = 0, within 0..=1 << 20, amended ByHand, acts always;
+        /// Whether a member loses points if the validators' audits of its work keep ending unclear.
+        /// It is on in a new run with validators.
+        #[serde(skip_serializing_if = "is_default")]
+        pub penalize_unclear: bool = false, amended ByHand, acts always;
         /// Strangers wait in a queue while an open run has this many members. The holders of a pass do not wait.
         /// The room in a record limits the members too, and with 0 nothing else does.
         #[serde(skip_serializing_if = "is_default")]
@@ -113,6 +117,7 @@ pub mod keys {
     pub const TRACE_BOUND: &str = "verification.trace_bound";
     pub const VALIDATORS: &str = "training.steering.validators";
     pub const AUDIT_STEPS: &str = "training.steering.audit_steps";
+    pub const PENALIZE_UNCLEAR: &str = "training.steering.penalize_unclear";
     pub const MAX_MEMBERS: &str = "training.steering.max_members";
     pub const NOTICE: &str = "training.steering.notice";
     pub const NOTICE_LINK: &str = "training.steering.notice_link";

@@ -39,6 +39,10 @@ pub enum Cause {
     WithheldData {
         round: Round,
     },
+    /// The validators found the member's work in `round` unclear, as in their last audits of it.
+    Unclear {
+        round: Round,
+    },
     /// The member lost points without a finding: it was away, too few members voted in a dispute over its work, or,
     /// if neither holds, the record shows no reason.
     Unchecked {

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha12Rng;
 use serde::{Deserialize, Serialize};
 
 use super::absences::Absences;
@@ -12,6 +14,7 @@ use crate::config::scale::ScaleConfig;
 use crate::config::steering::keys;
 use crate::config::{AgreedConfig, RunConfig};
 use crate::spread::MAX_SHARD;
+use crate::types::Round;
 
 /// The conditions under which a scenario runs. The default is a new run among friends.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -47,6 +50,27 @@ pub struct Conditions {
     /// The number of members from which on the strangers of a run with validators wait in a queue (R38).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_members: Option<usize>,
+    /// Without this, rounding plays no part in audits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unclear: Option<Unclear>,
+}
+
+/// Audits that end unclear, in a run whose validators penalize that (R48). All honest auditors find the same in a round.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Unclear {
+    /// The share of each peer's rounds that are unclear, in order. Peers beyond the end of the list have none.
+    pub shares: Vec<f64>,
+    /// The validators that call all work unclear.
+    pub liars: Vec<usize>,
+}
+
+impl Unclear {
+    pub(super) fn holds(&self, seed: u64, auditor: usize, member: usize, round: Round) -> bool {
+        let key = [seed, member as u64, round.0].map(u64::to_le_bytes);
+        let lot: f64 = ChaCha12Rng::from_seed(*blake3::hash(key.as_flattened()).as_bytes()).random();
+        self.liars.contains(&auditor) || self.shares.get(member).is_some_and(|share| lot < *share)
+    }
 }
 
 /// The peers' hardware. A machine does one job at a time, a replay takes as long as training, and invented work takes no time.
@@ -111,6 +135,7 @@ impl Conditions {
             "absences",
             "validators",
             "max_members",
+            "unclear",
         ]
         .into_iter()
         .filter_map(|key| file.remove_entry(key));
@@ -204,7 +229,12 @@ impl Conditions {
                 ("membership.on_quorum_loss", "'halt'".to_owned()),
             ];
             let seats = self.max_members.map(|seats| (keys::MAX_MEMBERS, seats.to_string()));
-            let set = set.into_iter().chain(seats).map(|(key, value)| (key.to_owned(), value));
+            let unclear = self
+                .unclear
+                .as_ref()
+                .map(|_| (keys::PENALIZE_UNCLEAR, "true".to_owned()));
+            let set = set.into_iter().chain(seats).chain(unclear);
+            let set = set.map(|(key, value)| (key.to_owned(), value));
             *config = config.with(&Vec::from_iter(set))?;
         }
         Ok(())

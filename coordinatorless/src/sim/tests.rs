@@ -22,6 +22,7 @@ mod pay;
 mod records;
 mod regroup;
 mod reunion;
+mod savers;
 mod scenarios;
 mod slices;
 mod speeds;

@@ -62,7 +62,7 @@ use self::usage::Stopwatch;
 use self::users::Users;
 use self::work::TraceQuery;
 use super::check::{Checker, Invariant, Violation};
-use super::conditions::{Conditions, Lines};
+use super::conditions::{Conditions, Lines, Unclear};
 use super::scenario::Scenario;
 use super::slices::Vanishing;
 use crate::chain::TrainingTask;
@@ -287,6 +287,7 @@ pub(super) struct World {
     traffic: Option<Traffic>,
     /// Only if the conditions have machines.
     hardware: Option<Hardware>,
+    unclear: Option<Unclear>,
     stopwatch: Stopwatch,
     checker: Checker,
     digest: blake3::Hasher,
@@ -396,6 +397,7 @@ impl World {
             partition: vec![0; scenario.peers],
             traffic: conditions.lines.clone().map(Traffic::new),
             hardware: conditions.machines.as_ref().map(Hardware::new),
+            unclear: conditions.unclear.clone(),
             index,
             peers,
             stopwatch: Stopwatch::default(),

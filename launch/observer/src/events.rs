@@ -119,8 +119,8 @@ pub enum Event {
         round: u64,
         auditor: PeerId,
         member: PeerId,
-        /// `match`, `mismatch`, `not_opened` (the member did not show its accumulators) or `trace_withheld` (it did not show
-        /// its training steps, or showed wrong ones).
+        /// `match`, `mismatch`, `unclear` (between these two), `not_opened` (the member did not show its accumulators) or
+        /// `trace_withheld` (it did not show its training steps, or showed wrong ones).
         verdict: String,
         /// Relative L2 distance between the member's work and the replay.
         rel_l2: f64,
@@ -147,11 +147,11 @@ pub enum Event {
         /// The audited round.
         round: u64,
     },
-    /// A member is not paid, because it did not show its auditors all data of a round.
+    /// A member is not paid, because it did not show its auditors all data of a round, or its audits keep ending unclear.
     Unpaid {
         member: PeerId,
         points: u64,
-        /// `not_opened` or `trace_withheld`, as in [`Event::Audit`].
+        /// `not_opened`, `trace_withheld` or `unclear`, as in [`Event::Audit`].
         finding: String,
         round: u64,
     },

@@ -88,6 +88,16 @@ pub fn news(event: &Event) -> Option<String> {
         }
         Event::Unpaid {
             member,
+            points,
+            finding,
+            round,
+        } if finding == "unclear" => format!(
+            "{} is not paid {}, because the validators' audits of its work keep ending unclear, last in round {round}. If it is honest, `murmur doctor` checks its device",
+            member.short(),
+            count(*points, "point")
+        ),
+        Event::Unpaid {
+            member,
             points: 0,
             finding,
             round,
@@ -227,6 +237,7 @@ mod tests {
             unpaid("not_opened").as_deref(),
             Some("0707070707 did not show its auditors the data of round 5, and is not paid 1 point")
         );
+        assert!(unpaid("unclear").is_some_and(|text| text.contains("keep ending unclear, last in round 5")));
         assert!(unpaid("trace_withheld").is_some_and(|text| text.contains("the training steps of round 5")));
     }
 }

@@ -290,6 +290,7 @@ class Forecast(TypedDict):
     outer_lr: float
     exchange_secs: float
     compute_secs: float
+    rebuild_secs: float
     round_secs: float
     training_share: float
     meets_deadline: bool

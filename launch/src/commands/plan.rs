@@ -326,6 +326,7 @@ fn rows(of: &Forecast) -> Vec<(&'static str, String, bool)> {
         ("  exchange", time(of.exchange_secs), false),
         ("  encoding, outer step", time(of.compute_secs), false),
         ("audits, on top", time(of.audit_secs), false),
+        ("  a rebuild, if memory is short", time(of.rebuild_secs), false),
         (
             "time spent training",
             format!("{:.0}%", 100.0 * of.training_share),

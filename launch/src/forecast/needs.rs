@@ -5,6 +5,7 @@ use serde::Serialize;
 use tch::Device;
 
 use super::Forecast;
+use crate::peer::compute::auditor::trail;
 use crate::peer::resources::ladder::all_rungs;
 use crate::run_file::RunPlan;
 
@@ -19,6 +20,8 @@ pub struct MainMemory {
     pub streamed_bytes: u64,
     /// Without a GPU.
     pub cpu_bytes: u64,
+    /// The further free memory with which an auditor keeps a trailing model.
+    pub audit_bytes: u64,
 }
 
 impl MainMemory {
@@ -29,15 +32,17 @@ impl MainMemory {
             whole_bytes: bytes(Device::Cuda(0), false),
             streamed_bytes: bytes(Device::Cuda(0), true),
             cpu_bytes: bytes(Device::Cpu, false),
+            audit_bytes: trail::room(plan.model.agreed_layout(&plan.training).total),
         }
     }
 
     pub fn in_words(self) -> String {
         format!(
-            "A member needs {} of main memory if its card holds the model, {} if it streams the model, and {} without a GPU. WSL2 gets half of a computer's memory by default.",
+            "A member needs {} of main memory if its card holds the model, {} if it streams the model, and {} without a GPU. With {} more, audits need not rebuild the model. WSL2 gets half of a computer's memory by default.",
             Bytes(self.whole_bytes),
             Bytes(self.streamed_bytes),
-            Bytes(self.cpu_bytes)
+            Bytes(self.cpu_bytes),
+            Bytes(self.audit_bytes)
         )
     }
 }

@@ -85,7 +85,7 @@ fn days_are_the_tokens_by_the_speed_of_all_plus_waiting_and_audits() {
         },
     );
     let training = 20e9 / (4.0 * 3000.0) / 86_400.0;
-    let expected = training * (1.0 / forecast.training_share + 0.1);
+    let expected = training * (1.0 / forecast.training_share + 0.11);
     assert!((forecast.days.unwrap() / expected - 1.0).abs() < 1e-3, "{forecast:?}");
     let endless = advised("training.schedule.shape = 'constant'", &[], 4, machine("20", 3000.0));
     assert_eq!((endless.0.rounds, endless.0.days), (None, None));

@@ -108,7 +108,7 @@ impl Way {
     fn of(codec: &AnyCodec, sums: Option<(usize, u64)>, machine: &Machine, members: usize) -> Self {
         let bytes = codec.max_total_bytes();
         let exchange = Exchange::of(members, bytes, sums);
-        let compute_secs = compute_secs(codec, members, bytes, sums) / f64::from(machine.cores);
+        let compute_secs: f64 = compute_secs(codec, members, bytes, sums, machine).iter().sum();
         Self {
             k: sparse_k(codec),
             sum_k: None,

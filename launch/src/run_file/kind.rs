@@ -4,7 +4,6 @@
 
 use anyhow::Result;
 use coordinatorless::config::{QuorumLoss, RunConfig};
-use coordinatorless::economics::Loophole;
 use observer::output::usage;
 
 use super::RunPlan;
@@ -15,7 +14,7 @@ const AMONG_FRIENDS: &str = "This is a run among friends: you trust everybody wh
 const AMONG_GUESTS: &str = "This is a private run among friends: you trust everybody that you invite. The members that are online decide everything, so one that is alone can take the run. If they do not trust each other, add --set validators=self.";
 const WITH_VALIDATORS: &str = "This is a run with validators: you trust that fewer than a third of them lie, and the run waits while a third are away. At first you are the only validator, so members must trust you entirely, and this peer must stay online until you name others. Four survive one fault.";
 
-const AUDITS_OF_VALIDATORS: &str = "False work does not pay: the validators audit a member more often the fewer points it has to lose, and its steps grow with those points.";
+pub(super) const AUDITS_OF_VALIDATORS: &str = "False work does not pay: the validators audit a member more often the fewer points it has to lose, and its steps grow with those points.";
 
 /// With validators, points wait for two days, so that a member's escrow outlasts its night.
 const VESTING_SECS: f64 = 2.0 * 24.0 * 3600.0;
@@ -107,16 +106,6 @@ impl RunPlan {
             ));
         }
         Ok(())
-    }
-
-    /// Says why cheating does not pay with validators, and warns of the savings that their audits miss.
-    pub(super) fn economics_of_validators(&self) -> String {
-        let loopholes = (self.economics()).loopholes(self.largest_quota(), self.shared.verification.max_distance);
-        let savings = loopholes
-            .iter()
-            .filter(|one| matches!(one, Loophole::SmallSavings { .. }));
-        let warnings = savings.map(|one| format!("\nWarning: some cheating pays in this run: {one}."));
-        warnings.fold(AUDITS_OF_VALIDATORS.to_owned(), |text, warning| text + &warning)
     }
 }
 

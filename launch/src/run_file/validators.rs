@@ -63,8 +63,9 @@ impl Validated {
             .map(|steps| (keys::AUDIT_STEPS.to_owned(), steps.to_string()));
         let seats = self.max_members.filter(|seats| *seats > 0);
         let seats = seats.map(|seats| (keys::MAX_MEMBERS.to_owned(), seats.to_string()));
+        let unclear = (keys::PENALIZE_UNCLEAR.to_owned(), true.to_string());
         config
-            .with([&list].into_iter().chain(&steps).chain(&seats))
+            .with([&list, &unclear].into_iter().chain(&steps).chain(&seats))
             .map_err(usage)
     }
 
@@ -97,6 +98,7 @@ mod tests {
         );
         assert_eq!(config.membership.on_quorum_loss, QuorumLoss::Halt);
         assert_eq!(config.rewards.vesting_rounds, 2304);
+        assert!(steering.penalize_unclear);
         assert!(plan.kind_in_words().starts_with("This is a run with validators"));
         assert!(
             plan.check_economics(false)

@@ -61,12 +61,12 @@ fn take_from_cache(name: &mut Option<String>, key: &str) -> Result<()> {
 }
 
 impl RunPlan {
-    /// Returns the number of loopholes of which `murmur new` warns, or the largest number if it refuses the run.
+    /// Returns 1 if `murmur new` warns of a loophole, the largest number if it refuses the run, and else 0.
     pub(crate) fn ways_to_cheat(&self) -> usize {
-        let (economics, distance) = (self.economics(), self.shared.verification.max_distance);
+        let economics = self.economics();
         match economics.objection() {
             Some(_) => usize::MAX,
-            None => economics.loopholes(self.largest_quota(), distance).len(),
+            None => economics.loophole(self.largest_quota()).is_some().into(),
         }
     }
 }

@@ -634,7 +634,7 @@ fn init_avoids_the_warnings_that_it_can_and_gives_those_of_new() {
     let mut large = crate::common::command(home, &["init", "--model=135m", "--text=huge", "--card=4090"]);
     let large = stderr(&large.env("MURMUR_DEVICE", "cuda:99").output().unwrap());
     assert!(
-        large.contains("some cheating pays") && large.contains("could not be the run's founder"),
+        !large.contains("cheating pays") && large.contains("could not be the run's founder"),
         "{large}"
     );
 }

@@ -80,3 +80,34 @@ fn a_member_keeps_few_accumulators_and_can_still_be_audited_after_a_crash() {
         audit("b").status.success()
     });
 }
+
+#[test]
+fn audits_start_from_a_trailing_model_and_not_from_the_last_snapshot() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    run_file(home, "trail", SETTINGS);
+    // With 2.3 million parameters, a peer keeps no copies of its last rounds.
+    let sets = [
+        "model.ffn=24000",
+        "verification.audit_permille=1000",
+        "storage.snapshot_rounds=64",
+    ];
+    let sets = sets.map(|set| format!("--set={set}"));
+    let log = "--log=murmur::peer::compute::auditor=debug";
+    let new = ["new", "run.toml", "--unsafe-economics", log];
+    let _a = up(home, "a", &[&new[..], &sets.each_ref().map(String::as_str)].concat());
+    wait(home, "a", &["round>=1"]);
+    let ticket = String::from_utf8(murmur(home, &["ticket", "--dir", "a"]).stdout).unwrap();
+    let _b = up(home, "b", &["join", ticket.trim()]);
+    let is_short = |line: &str| {
+        let round: u64 = line.split_once("audit{round=")?.1.split_once(' ')?.0.parse().ok()?;
+        let records: u64 = line.split_once("needs outer steps records=")?.1.parse().ok()?;
+        Some(records + 8 < (round - 1) % 64)
+    };
+    until(home, "an audit saves eight outer steps", 180, || {
+        said(home, "a").lines().any(|line| is_short(line) == Some(true))
+    });
+    let has_verdict = || !events(home, "a", "audit").is_empty();
+    until(home, "a verdict", 180, has_verdict);
+    assert!(events(home, "a", "audit").iter().all(|one| one["verdict"] == "match"));
+}

@@ -88,7 +88,7 @@ impl Transition<'_> {
         next.ledger.grant(pay, id, self.now, tokens, lives);
     }
 
-    /// Takes what a member loses for not showing its work of `round`, and returns the number of points.
+    /// Takes what a member loses for its work of `round`, and returns the number of points.
     fn take_points(&mut self, pay: Pay<'_>, member: PeerId, round: Round, loss: Loss) -> u128 {
         let ledger = &mut self.next.ledger;
         match loss {
@@ -98,6 +98,7 @@ impl Transition<'_> {
                 .chain(later)
                 .map(|at| ledger.void(member, Round(at)))
                 .sum(),
+            Loss::Tokens(tokens) => ledger.take_pay(pay, member, round, tokens, 1),
             Loss::Penalty(tokens) => {
                 ledger.penalize(pay, member, round, tokens, self.config.verification.unopened_costs())
             }

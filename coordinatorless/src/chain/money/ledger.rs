@@ -394,10 +394,27 @@ impl Ledger {
         self.take_penalty(pay, id, round, tokens, times.min(most_times))
     }
 
-    /// Takes `times` as many points as a claim of `tokens` tokens is worth, as far as they have not vested: first those of
-    /// `round` and of earlier rounds, then those of later ones. Afterwards the account needs new audits that prove
-    /// its work. Returns the number of points taken.
+    /// Does the same as [`Self::take_pay`]. Afterwards the account needs new audits that prove its work.
     pub(in crate::chain) fn take_penalty(
+        &mut self,
+        pay: Pay<'_>,
+        id: PeerId,
+        round: Round,
+        tokens: u64,
+        times: u64,
+    ) -> u128 {
+        let points = self.take_pay(pay, id, round, tokens, times);
+        let account = self.open(id);
+        if account.proofs >= REQUIRED_PROOFS {
+            account.proven_until = round;
+        }
+        account.proofs = 0;
+        points
+    }
+
+    /// Takes `times` as many points as a claim of `tokens` tokens is worth, as far as they have not vested: first those of
+    /// `round` and of earlier rounds, then those of later ones. Returns the number of points taken.
+    pub(in crate::chain) fn take_pay(
         &mut self,
         pay: Pay<'_>,
         id: PeerId,
@@ -407,10 +424,6 @@ impl Ledger {
     ) -> u128 {
         let mut points = self.void(id, round);
         let account = self.open(id);
-        if account.proofs >= REQUIRED_PROOFS {
-            account.proven_until = round;
-        }
-        account.proofs = 0;
         let owed = pay.penalty(account.multiplier(pay), tokens, times);
         let mut left = owed.saturating_sub(points);
         let after = account.provisional.partition_point(|grant| grant.round <= round);

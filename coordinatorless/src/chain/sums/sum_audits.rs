@@ -94,7 +94,7 @@ impl Sums {
         run.votes.is_voter(voter)
             && match *report {
                 Report::Verdict {
-                    finding: Finding::TraceWithheld,
+                    finding: Finding::TraceWithheld | Finding::Unclear,
                     ..
                 } => false,
                 Report::Verdict { slot, slice, finding } => match self.dispute(slot, slice) {

@@ -1,8 +1,8 @@
 //! Disputes in a run with validators. All validators hear each one.
 //!
-//! Only a mismatch starts a dispute, and only a conviction costs the accused anything. A lying validator could otherwise void the
-//! rounds of members that have gone home, or shield an accomplice's round with a harmless dispute. So a withheld trace is no offence
-//! here. It costs the auditor its bounty.
+//! Only the result of a replay starts a dispute, and one without enough votes costs the accused nothing. A lying validator could
+//! otherwise void the rounds of members that have gone home, or shield an accomplice's round with a harmless dispute. So a withheld
+//! trace is no offence here. It costs the auditor its bounty.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,8 @@ impl Validators {
     pub(in crate::chain) fn finding(&self, run: RunView<'_>, open: &Dispute) -> Option<Finding> {
         let is_sole = self.ids().eq([open.accuser]);
         let finding = open.outcome(&run.voters()).or(is_sole.then_some(open.finding));
-        finding.filter(|finding| matches!(finding, Finding::Match | Finding::Mismatch))
+        let finding = finding.filter(|finding| matches!(finding, Finding::Match | Finding::Mismatch));
+        finding.or_else(|| self.is_unclear(run, open).then_some(Finding::Unclear))
     }
 
     /// Sorts verdicts so that the validators take turns, each with its most urgent ones first. A liar could otherwise fill every record.

@@ -17,7 +17,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::budget::{AuditBudget, Bid, Exposure, WHOLE, WHOLE_BITS, escrow_rounds};
-use super::{AuditPlan, Validators};
+use super::{AuditPlan, Validators, unclear};
 use crate::chain::checks::open_audits::{AuditableRound, Claim};
 use crate::chain::view::RunView;
 use crate::types::*;
@@ -53,7 +53,7 @@ impl Validators {
         !self.ids().eq([*id])
     }
 
-    fn budget(&self, run: RunView<'_>, batch_tokens: u64) -> AuditBudget {
+    pub(super) fn budget(&self, run: RunView<'_>, batch_tokens: u64) -> AuditBudget {
         AuditBudget {
             validators: self.count(),
             steps: audit_steps(run),
@@ -103,8 +103,9 @@ impl Validators {
         }));
         let budget = self.budget(run, run.charter.batch_tokens(run.config, last.round));
 
+        let is_auditable = |round| auditable.iter().any(|open| open.round == round);
         self.plans
-            .retain(|plan| auditable.iter().any(|open| open.round == plan.round));
+            .retain(|plan| is_auditable(plan.round) || unclear::needs_plan(run, plan.round));
         self.plans.push(AuditPlan {
             round: last.round,
             chances: budget.chances(run.config.verification.audit_permille, &claims),

@@ -248,7 +248,7 @@ impl Audits {
         // After the deadline the member need not answer. A mismatch is valid without the member's trace, and is then
         // reported at once.
         let late = chain.agreed.round >= request_deadline(&context.config.run, chain, &verdict);
-        let bare = verdict.finding == Finding::Mismatch && late;
+        let bare = verdict.finding == Finding::Unclear || (verdict.finding == Finding::Mismatch && late);
         match trace.filter(|_| (verdict.draw == 0 && !bare) || about_trace) {
             Some(trace) => query_trace(context, chain, verdict, trace),
             None => report(verdict),

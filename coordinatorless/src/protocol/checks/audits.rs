@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::chain::TrainingTask;
 use crate::chain::audits::{self, AuditTask, Dispute, Key};
+use crate::chain::validators::unclear;
 use crate::protocol::context::{Context, Outbox};
 use crate::protocol::event::Effect;
 use crate::protocol::round::peers::Peers;
@@ -57,6 +58,8 @@ pub(in crate::protocol) struct Audits {
     sent_at: Option<Micros>,
     /// The last round whose record this peer got late, because it was away or behind.
     missed_until: Round,
+    /// The members that this validator has found unclear, with the round, and not matched since (R48).
+    unclear: BTreeMap<PeerId, Round>,
 }
 
 impl Audits {
@@ -91,10 +94,24 @@ impl Audits {
         self.missed_until = ctx.chain.agreed.round;
     }
 
-    /// Whether a verdict reports an opening as missing that this validator did not ask for in time. The fault may be its own.
-    pub fn is_unfair(&self, ctx: &Context, verdict: &Verdict) -> bool {
-        let is_report = verdict.draw == 0 && verdict.finding == Finding::NotOpened;
-        ctx.chain.has_validators() && is_report && verdict.slot.round <= self.missed_until
+    /// Notes an audit's result, and returns whether this peer reports it. A validator does not report a missing opening that it did not
+    /// ask for in time, since the fault may be its own. It reports unclear work only if its last audit of the member was unclear too.
+    pub fn is_reported(&mut self, ctx: &Context, verdict: &Verdict) -> bool {
+        let (member, round) = (verdict.member, verdict.slot.round);
+        match verdict.finding {
+            Finding::NotOpened if verdict.draw == 0 && ctx.chain.has_validators() => round > self.missed_until,
+            Finding::Unclear if unclear::is_penalized(ctx.view()) => {
+                self.unclear.retain(|id, _| ctx.chain.member(id).is_some());
+                // A drawn validator also replays the same round for its dispute.
+                *self.unclear.entry(member).or_insert(round) != round
+            }
+            Finding::Unclear => false,
+            Finding::Match => {
+                self.unclear.remove(&member);
+                true
+            }
+            _ => true,
+        }
     }
 
     fn running(&self) -> impl Iterator<Item = (&Key, &(Micros, AuditStage))> {

@@ -62,9 +62,9 @@ impl World {
         }
     }
 
-    /// Names an honest member that lacks points. A fault may cost a round that could not be opened, and nothing else.
+    /// Names an honest member that lacks points. A fault may cost a round that could not be opened, and unclear audits their penalty.
     pub(super) fn lacking_pay(&self, chain: &ChainState) -> Option<String> {
-        let is_calm = self.scenario.faults.iter().all(|fault| fault.kind == FaultKind::Join);
+        let is_calm = self.unclear.is_none() && self.scenario.faults.iter().all(|fault| fault.kind == FaultKind::Join);
         let has_ended = chain.has_ended(&self.config);
         let missing = |one: &Account| {
             one.slashed + u128::from(is_calm) * one.unpaid + u128::from(has_ended) * one.provisional_points()

@@ -204,8 +204,11 @@ impl World {
         self.check_settings(at, &task.contribution.commit);
         let expected = audits::honest_finding(&task.contribution.commit);
         let lazy = self.liars.is_lazy(at);
+        let is_unclear = (self.unclear.as_ref().zip(self.index.get(&member)))
+            .is_some_and(|(unclear, of)| unclear.holds(self.scenario.seed, at, *of, slot.round));
         let finding = match is_same_work {
             _ if lazy => Finding::Match,
+            true if is_unclear && expected == Finding::Match => Finding::Unclear,
             true => expected,
             false => Finding::Mismatch,
         };

@@ -370,6 +370,7 @@ fn print_outcome(
             match one.verdict.finding {
                 Finding::Match => "the work is right".to_owned(),
                 Finding::Mismatch => format!("the work differs by {:.3}", one.verdict.distance_nanos as f64 / 1e9),
+                Finding::Unclear => "the work is too far from the replay for a match".to_owned(),
                 Finding::NotOpened => "the member did not show its accumulators".to_owned(),
                 Finding::TraceWithheld => "the member did not show its training steps, or showed wrong ones".to_owned(),
             },

@@ -11,6 +11,7 @@ use coordinatorless::internal::{
 };
 use coordinatorless::types::Round;
 
+use crate::forecast::REPLAYS;
 use crate::forecast::steps::{CardSteps, Steps};
 
 /// The last of at most so many rounds stands for the rest of the run.
@@ -226,7 +227,7 @@ impl<'a> Crowd<'a> {
         free.iter().map(|bid| bid.quota).chain(limited).collect()
     }
 
-    /// Returns the steps that a validator expects to replay. The first one stands for all, and does not audit itself.
+    /// Returns the steps that a validator expects to replay, with its probes. The first one stands for all, and does not audit itself.
     fn replays(&self, steps: &[u64], escrows: &[u128]) -> f64 {
         let claims = Vec::from_iter((0..steps.len()).map(|at| Exposure {
             tokens: steps[at] * self.budget.batch_tokens,
@@ -236,6 +237,6 @@ impl<'a> Crowd<'a> {
         let chances = self.budget.chances(self.config.verification.audit_permille, &claims);
         let others = steps.iter().zip(chances).skip(1);
         let replays: f64 = others.map(|(steps, chance)| *steps as f64 * f64::from(chance)).sum();
-        (replays / WHOLE as f64).min(self.budget.steps as f64)
+        REPLAYS * (replays / WHOLE as f64).min(self.budget.steps as f64)
     }
 }

@@ -26,7 +26,7 @@ use trainer::local_round::set_threads;
 mod audit;
 mod clock;
 mod pacing;
-mod trail;
+pub(crate) mod trail;
 mod waiting;
 
 pub use self::audit::{Evidence, blames_member, examined, must_have_one_text};
@@ -325,7 +325,7 @@ impl Setup {
             self.give_up(order);
             return Ok(());
         }
-        let has_stopped = Cell::new(false);
+        let (asked, has_stopped) = (Instant::now(), Cell::new(false));
         // A rebuild that outlasts its audit would make the next audit late too, and so all later ones.
         let earlier = |step: &_| {
             has_stopped.set(is_over());
@@ -412,6 +412,7 @@ impl Setup {
             Err(error) => return Err(error),
         }
         drop(model);
+        tracing::debug!(secs = asked.elapsed().as_secs_f64(), steps, "the audit has ended");
         self.let_training_resume(began.elapsed(), &settings.config, queue);
         Ok(())
     }
@@ -433,12 +434,15 @@ impl Setup {
     }
 
     fn report(&self, order: &AuditTask, found: Option<(Verdict, Option<Trace>)>) -> Result<()> {
-        self.note_unpaid(order, found.as_ref().map_or(LossCause::Undecided, |_| LossCause::Late));
+        let decided = found
+            .as_ref()
+            .filter(|(verdict, _)| verdict.finding != Finding::Unclear);
+        self.note_unpaid(order, decided.map_or(LossCause::Undecided, |_| LossCause::Late));
         let Some((verdict, trace)) = found else {
             self.give_up(order);
             return Ok(());
         };
-        if verdict.finding == Finding::Mismatch {
+        if verdict.finding != Finding::Match {
             self.context.verify_frozen()?;
             if let Err(error) = must_have_one_text(&self.context, order) {
                 tracing::warn!("{error:#}");

@@ -203,15 +203,8 @@ fn must_not_pay_cheats(old: &RunConfig, new: &RunConfig) -> Result<()> {
     if economics.objection().is_some() {
         return Ok(());
     }
-    let loopholes = |config: &RunConfig| {
-        let quota = config.largest_quota();
-        (economics.loopholes(quota, config.verification.max_distance), quota)
-    };
-    let ((known, old_quota), (found, new_quota)) = (loopholes(old), loopholes(new));
-    let is_like = |one, other| std::mem::discriminant(one) == std::mem::discriminant(other);
-    let is_known =
-        |one| known.contains(one) || (new_quota <= old_quota && known.iter().any(|other| is_like(one, other)));
-    if let Some(loophole) = found.iter().find(|one| !is_known(one)) {
+    let quota = new.largest_quota();
+    if let Some(loophole) = economics.loophole(quota).filter(|_| quota > old.largest_quota()) {
         return Err(usage(format!("it would let cheating pay: {loophole}")));
     }
     let distance = new.verification.max_distance;

@@ -6,7 +6,7 @@ use super::{AuditableRound, Audits, trace_request_deadline};
 use crate::chain::authority::Authority;
 use crate::chain::limits::{self, MAX_REPLAYED, MAX_VERDICTS};
 use crate::chain::membership::members::Member;
-use crate::chain::validators::Validators;
+use crate::chain::validators::{Validators, unclear};
 use crate::chain::view::RunView;
 use crate::config::VerificationConfig;
 use crate::types::*;
@@ -107,7 +107,7 @@ impl Audits {
     pub fn must_be_withheld(run: RunView<'_>, verdict: &Verdict) -> bool {
         let publishes = match verdict.finding {
             Finding::Match => true,
-            Finding::Mismatch => false,
+            Finding::Mismatch | Finding::Unclear => false,
             Finding::NotOpened | Finding::TraceWithheld => verdict.replay_proof.is_some(),
         };
         let deadline = trace_request_deadline(&run.config.verification, verdict.slot.round);
@@ -130,6 +130,9 @@ impl Audits {
         }
         if verdict.finding == Finding::TraceWithheld && run.has_validators {
             return Err("about a withheld trace, which is no offence in a run with validators");
+        }
+        if verdict.finding == Finding::Unclear && !unclear::is_penalized(run) {
+            return Err("about unclear work, which is no offence in this run");
         }
         if verdict.draw > 0 {
             let is_awaited = self.dispute(verdict).is_some_and(|open| open.awaits_vote_of(&auditor));

@@ -22,7 +22,7 @@ impl Audits {
             Authority::Validators(validators) => validators.finding(run, open),
         };
         let is_excused = self.excuse_absence(run, open, finding, &mut outcomes);
-        if is_excused || finding.is_some_and(|found| found != Finding::Match) {
+        if is_excused || finding.is_some_and(|found| !matches!(found, Finding::Match | Finding::Unclear)) {
             outcomes.push(Outcome::Doubted(member));
         }
         if is_excused || finding.is_some() {
@@ -30,12 +30,19 @@ impl Audits {
                 .retain(|one| (one.round, one.member) != (open.round, member));
         }
         if let Some(finding) = finding.filter(|_| !is_excused) {
-            self.settle(run, open, finding, &mut outcomes);
+            self.settle(run, authority, open, finding, &mut outcomes);
         }
         outcomes
     }
 
-    fn settle(&mut self, run: RunView<'_>, open: &Dispute, finding: Finding, outcomes: &mut Vec<Outcome>) {
+    fn settle(
+        &mut self,
+        run: RunView<'_>,
+        authority: &Authority,
+        open: &Dispute,
+        finding: Finding,
+        outcomes: &mut Vec<Outcome>,
+    ) {
         let (member, round) = (open.member, open.round);
         if let Some(auditable) = self.rounds.iter_mut().find(|one| one.round == round) {
             auditable.settled.push(member);
@@ -50,6 +57,16 @@ impl Audits {
             }
             Finding::Match if open.required_replay() => refute(run, open, outcomes),
             Finding::Match => {}
+            Finding::Unclear => {
+                if let Authority::Validators(validators) = authority {
+                    outcomes.push(Outcome::Unpaid {
+                        member,
+                        round,
+                        finding,
+                        loss: Loss::Tokens(validators.tokens_per_audit(run, open)),
+                    });
+                }
+            }
             Finding::NotOpened | Finding::TraceWithheld => {
                 let loss = match finding {
                     Finding::NotOpened => self.loss_for_silence(run, open, outcomes),

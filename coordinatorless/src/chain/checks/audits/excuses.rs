@@ -34,6 +34,7 @@ impl Audits {
     ) -> bool {
         // Anybody can report a mismatch. It stands in the way only until the voters have found that they get nothing to replay.
         let is_about_silence = match finding {
+            None if open.finding == Finding::Unclear => false,
             None => !open.required_replay() && open.votes.iter().all(|(_, found)| *found != Finding::Mismatch),
             Some(found) => found == Finding::NotOpened || (found == Finding::TraceWithheld && !open.has_replay_proof),
         };

@@ -136,6 +136,7 @@ fn event(before: &ChainState, now: Round, notice: &Notice) -> Option<(PeerId, Po
             finding,
         } => match finding {
             Finding::TraceWithheld => (member, points, Cause::WithheldTrace { round }),
+            Finding::Unclear => (member, points, Cause::Unclear { round }),
             _ => (member, points, Cause::WithheldData { round }),
         },
         _ => return None,

@@ -24,12 +24,17 @@ fn chance(run: &Run) -> f64 {
 
 /// Lets validator `by` report a mismatch in the last round of a member that it is drawn for.
 fn accuse(run: &mut Run, by: usize, member: usize) -> Round {
+    let verdict = drawn(run, Finding::Mismatch, by, member);
+    let round = verdict.verdict.slot.round;
+    run.advance(&record_from(run, 0, Vec::new(), vec![verdict]));
+    round
+}
+
+fn drawn(run: &Run, finding: Finding, by: usize, member: usize) -> SignedVerdict {
     let last = run.chain.audits.rounds().last().unwrap();
     let (round, id) = (last.round, run.keys[member].id());
     let proof = VrfKeys::derive(&run.keys[by]).prove_selection(&last.seed, round, &id, |_| true);
-    let verdict = run.verdict(Finding::Mismatch, round, id, proof, by);
-    run.advance(&record_from(run, 0, Vec::new(), vec![verdict]));
-    round
+    run.verdict(finding, round, id, proof, by)
 }
 
 fn vote(run: &mut Run, (round, member): (Round, usize), finding: Finding, voters: &[usize]) {
@@ -198,4 +203,82 @@ fn the_verdicts_of_one_validator_do_not_crowd_out_those_of_the_others() {
     let mut sorted = Vec::from_iter(&all);
     Audits::sort_by_urgency(run.chain.view(&run.config), &mut sorted);
     assert_eq!(sorted[1].auditor, run.keys[1].id());
+}
+
+/// Four validators that penalize unclear work, after a first round, in which they all audit everybody.
+fn penalizing() -> Run {
+    let mut run = validated(4);
+    let on = [(keys::PENALIZE_UNCLEAR.to_owned(), "true".to_owned())];
+    run.config = run.config.with(&on).unwrap();
+    run.chain = ChainState::genesis(&run.config);
+    play(&mut run, 1);
+    run
+}
+
+#[test]
+fn unclear_work_costs_points_only_if_more_than_a_third_agree_and_nobody_gets_a_strike() {
+    for (finding, voters) in [
+        (Finding::Unclear, &[1][..]),
+        (Finding::Match, &[1, 2]),
+        (Finding::Match, &[]),
+    ] {
+        let mut run = penalizing();
+        let (round, points) = (run.chain.agreed.round, account(&run, WORKER).provisional_points());
+        let report = drawn(&run, Finding::Unclear, 0, WORKER);
+        run.advance(&record_from(&run, 0, Vec::new(), vec![report]));
+        assert_eq!(account(&run, WORKER).unpaid, 0);
+        vote(&mut run, (round, WORKER), finding, voters);
+        play(&mut run, 20);
+        assert!(points > 0 && run.chain.audits.disputes().is_empty());
+        assert_eq!(
+            account(&run, WORKER).unpaid,
+            u128::from(finding == Finding::Unclear) * points
+        );
+        assert_eq!([0, WORKER].map(|at| account(&run, at).strikes), [0, 0]);
+    }
+}
+
+#[test]
+fn two_votes_for_unclear_work_do_not_forestall_a_conviction() {
+    let mut run = penalizing();
+    let (round, report) = (run.chain.agreed.round, drawn(&run, Finding::Unclear, 0, WORKER));
+    run.advance(&record_from(&run, 0, Vec::new(), vec![report]));
+    vote(&mut run, (round, WORKER), Finding::Unclear, &[1]);
+    vote(&mut run, (round, WORKER), Finding::Mismatch, &[2, 3]);
+    assert!(run.chain.members.is_banned(&run.keys[WORKER].id()));
+}
+
+#[test]
+fn an_unclear_audit_costs_the_rounds_that_it_stands_for_even_if_its_dispute_expires() {
+    let mut run = penalizing();
+    play(&mut run, 60);
+    let is_drawn = |run: &Run| {
+        let rules = run.chain.rules(&run.config, SCHEME);
+        rules.check_verdict(&drawn(run, Finding::Unclear, 0, WORKER)).is_ok()
+    };
+    while !is_drawn(&run) {
+        play(&mut run, 1);
+    }
+    let (round, audits) = (run.chain.agreed.round, 4.0 * chance(&run));
+    let pay = account(&run, WORKER).provisional.last().unwrap().points as f64;
+    let report = drawn(&run, Finding::Unclear, 0, WORKER);
+    run.advance(&record_from(&run, 0, Vec::new(), vec![report]));
+    vote(&mut run, (round, WORKER), Finding::Unclear, &[1]);
+    assert_eq!(account(&run, WORKER).unpaid, 0);
+    play(&mut run, 20);
+    let rounds = account(&run, WORKER).unpaid as f64 / pay;
+    assert!(
+        audits < 0.5 && (0.9..1.1).contains(&(rounds * audits)),
+        "{rounds} rounds, {audits} audits"
+    );
+}
+
+#[test]
+fn a_run_without_the_rule_takes_no_report_of_unclear_work() {
+    let mut stored = validated(4);
+    play(&mut stored, 1);
+    let rules = stored.chain.rules(&stored.config, SCHEME);
+    let checked =
+        [Finding::Mismatch, Finding::Unclear].map(|found| rules.check_verdict(&drawn(&stored, found, 0, WORKER)));
+    assert!(checked[0].is_ok() && checked[1].is_err(), "{checked:?}");
 }

@@ -64,6 +64,7 @@ impl fmt::Display for Line<'_> {
                 &format!("was {fate} after an audit of round {round}, because {proof}")
             }
             Cause::WithheldTrace { round } => &format!("did not show its auditors the training steps of round {round}"),
+            Cause::Unclear { round } => &format!("its audits kept ending unclear, last in round {round}"),
             Cause::WithheldData { round } => &format!("did not show its auditors the data of round {round}"),
             Cause::Unchecked { was_away, lacked_votes } => match (was_away, lacked_votes) {
                 (true, false) => "was gone before others could check its work",

@@ -42,7 +42,7 @@ pub struct Evidence<'a> {
     pub goes_on: &'a dyn Fn(u32) -> bool,
 }
 
-/// Audits a round, and returns the verdict with the replayed trace. Returns `None` if rounding leaves the case open.
+/// Audits a round, and returns the verdict with the replayed trace. Returns `None` if rounding moves the round too far.
 ///
 /// # Errors
 /// This peer or the network may be at fault, so nobody may be accused.
@@ -56,7 +56,7 @@ pub fn audit(
     let settings = context.settings(order.work.branch, order.work.round)?;
     let is_accused = order
         .accusation
-        .is_some_and(|accused| accused.finding == Finding::Mismatch);
+        .is_some_and(|accused| matches!(accused.finding, Finding::Mismatch | Finding::Unclear));
     let glances = is_accused && settings.config.timing.train_secs >= LONG_SECS;
     let judge = |mut round: AuditedRound<'_>, examiner: Examiner<'_, anyhow::Error>| match glances
         && is_first_step_a_guess(&mut round, examiner.sketched_steps)?

@@ -12,6 +12,11 @@ use crate::peer::round_start::RoundStart;
 /// The trailing model is kept only while this many copies fit into the free memory. An audit takes one more, and a streamed round three.
 const SPARE_MODELS: u64 = 5;
 
+/// Returns the free bytes that the trailing model needs, if the agreed state has so many values.
+pub fn room(values: usize) -> u64 {
+    SPARE_MODELS * 4 * values as u64
+}
+
 /// An agreed state with its root.
 #[derive(Default)]
 pub(super) struct Trail(Option<(Hash, Vec<f32>)>);
@@ -35,10 +40,10 @@ impl Trail {
             // A damaged model must not outlast the next snapshot, and accuse honest members.
             (context.root(&agreed) == root).then_some((at, agreed))
         });
-        let needed = SPARE_MODELS * 4 * context.agreed.total as u64;
-        let has_room = memory::free().is_some_and(|free| free.bytes >= needed);
+        let has_room = memory::free().is_some_and(|free| free.bytes >= room(context.agreed.total));
         let (mut at, mut agreed) =
             held.map_or_else(|| context.checked_snapshot(source).map(|agreed| (0, agreed)), Ok)?;
+        tracing::debug!(records = records.len() - at, "the audit's model needs outer steps");
         if has_room && !records.is_empty() {
             // The optimizer's start follows from the last record before a round, so that record stays unapplied.
             while at + 1 < records.len() && records[at + 1].decided.record.slot.round < oldest {
