@@ -144,7 +144,7 @@ class Slashed(TypedDict):
 
 
 class Unpaid(TypedDict):
-    """A member is not paid, because it did not show its auditors all data of a round."""
+    """A member is not paid, because it did not show its auditors all data of a round, or its audits keep ending unclear."""
 
     t: float
     ev: Literal["unpaid"]
