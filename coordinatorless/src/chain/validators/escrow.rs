@@ -17,7 +17,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::budget::{AuditBudget, Bid, Exposure, WHOLE, WHOLE_BITS, escrow_rounds};
-use super::{AuditPlan, Validators, unclear};
+use super::{AuditPlan, Validators};
 use crate::chain::checks::open_audits::{AuditableRound, Claim};
 use crate::chain::view::RunView;
 use crate::types::*;
@@ -103,9 +103,14 @@ impl Validators {
         }));
         let budget = self.budget(run, run.charter.batch_tokens(run.config, last.round));
 
+        // The penalty for unclear work follows from the round's chances, and its dispute can outlast the round (R48).
+        let is_open_to_penalty = |round: Round| {
+            run.settings().steering.penalize_unclear
+                && round.0 + 2 * run.config.verification.verdict_rounds > run.agreed.round.0
+        };
         let is_auditable = |round| auditable.iter().any(|open| open.round == round);
         self.plans
-            .retain(|plan| is_auditable(plan.round) || unclear::needs_plan(run, plan.round));
+            .retain(|plan| is_auditable(plan.round) || is_open_to_penalty(plan.round));
         self.plans.push(AuditPlan {
             round: last.round,
             chances: budget.chances(run.config.verification.audit_permille, &claims),

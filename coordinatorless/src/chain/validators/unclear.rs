@@ -16,16 +16,11 @@ use super::budget::{Exposure, WHOLE};
 use super::escrow::escrow;
 use crate::chain::checks::open_audits::Dispute;
 use crate::chain::view::RunView;
-use crate::types::{Finding, Round};
+use crate::types::Finding;
 
 /// Whether the next record may report unclear work.
 pub(crate) fn is_penalized(run: RunView<'_>) -> bool {
     run.has_validators && run.settings().steering.penalize_unclear
-}
-
-/// Whether a dispute over this round may still need the chances of its audits after the next record.
-pub(super) fn needs_plan(run: RunView<'_>, round: Round) -> bool {
-    is_penalized(run) && round.0 + 2 * run.config.verification.verdict_rounds > run.agreed.round.0
 }
 
 impl Validators {
