@@ -98,6 +98,7 @@ pub enum Text {
 }
 
 const AMONG_TRUSTED: &str = "Audits catch false work, but a cheat could profit by returning as a new member.";
+const AUDITS_OF_VALIDATORS: &str = "False work does not pay, apart from small savings: the validators audit a member more often the fewer points it has to lose, and its steps grow with those points.";
 
 /// From this many parameters on, a model needs a real tokenizer, a long context and much text.
 pub(crate) const LARGE_MODEL: usize = 50_000_000;
@@ -522,7 +523,7 @@ impl RunPlan {
     /// Cheating pays, and `allow_unsafe` is not set (exit code 2).
     pub fn check_economics(&self, allow_unsafe: bool) -> Result<String> {
         if self.validated.is_some() {
-            return Ok(kind::AUDITS_OF_VALIDATORS.to_owned());
+            return Ok(AUDITS_OF_VALIDATORS.to_owned());
         }
         let economics = self.economics();
         match economics.objection() {

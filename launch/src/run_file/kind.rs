@@ -14,8 +14,6 @@ const AMONG_FRIENDS: &str = "This is a run among friends: you trust everybody wh
 const AMONG_GUESTS: &str = "This is a private run among friends: you trust everybody that you invite. The members that are online decide everything, so one that is alone can take the run. If they do not trust each other, add --set validators=self.";
 const WITH_VALIDATORS: &str = "This is a run with validators: you trust that fewer than a third of them lie, and the run waits while a third are away. At first you are the only validator, so members must trust you entirely, and this peer must stay online until you name others. Four survive one fault.";
 
-pub(super) const AUDITS_OF_VALIDATORS: &str = "False work does not pay: the validators audit a member more often the fewer points it has to lose, and its steps grow with those points.";
-
 /// With validators, points wait for two days, so that a member's escrow outlasts its night.
 const VESTING_SECS: f64 = 2.0 * 24.0 * 3600.0;
 
