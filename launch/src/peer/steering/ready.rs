@@ -26,6 +26,10 @@ use crate::trainer_config::trainer_of;
 
 /// With a larger bound on distances, audits would come near to passing other data, which is 0.94 away.
 const MAX_DISTANCE: f64 = 0.5;
+/// The bound of audits in fp32. Every measured saving of work exceeds it (`launch/lab/results/audits.md`).
+const SHARP_DISTANCE: f64 = 0.01;
+/// Honest rounds in fp32 stay within that bound up to this many steps.
+const SHARP_STEPS: u64 = 60;
 /// The batch of a captured model may grow by this factor. Its sandbox limits the time of a step by the first batch.
 const MOST_GROWTH: u64 = 8;
 
@@ -207,10 +211,12 @@ fn must_not_pay_cheats(old: &RunConfig, new: &RunConfig) -> Result<()> {
     if let Some(loophole) = economics.loophole(quota).filter(|_| quota > old.largest_quota()) {
         return Err(usage(format!("it would let cheating pay: {loophole}")));
     }
-    let distance = new.verification.max_distance;
-    if distance > old.verification.max_distance.max(MAX_DISTANCE) {
+    let (present, distance) = (old.verification.max_distance, new.verification.max_distance);
+    let is_sharp = present <= SHARP_DISTANCE && old.largest_quota() <= SHARP_STEPS;
+    let most = if is_sharp { SHARP_DISTANCE } else { MAX_DISTANCE };
+    if distance > present.max(most) {
         return Err(usage(format!(
-            "it would let cheating pay: with verification.max_distance = {distance}, audits would pass much false work; choose at most {MAX_DISTANCE}"
+            "it would let cheating pay: with verification.max_distance = {distance}, audits would pass false work; choose at most {most}"
         )));
     }
     Ok(())
@@ -248,6 +254,7 @@ mod tests {
             ("training.compression.k", "2048", "max_contribution_bytes"),
             ("membership.max_quota", "400", "mostly sleep"),
             ("verification.max_distance", "2.0", "cheating pay"),
+            ("verification.max_distance", "0.1", "at most 0.01"),
         ] {
             let found = refusal(&[(key, value)]).unwrap_or_default();
             assert!(found.contains(words), "{key} = {value}: {found}");
