@@ -97,7 +97,7 @@ impl Examination {
         let is_plain = self.weighed.noise.is_none() && self.weighed.missing.is_none();
         if self.weighed.outcome == Outcome::Unclear && is_plain {
             return format!(
-                "peer {} sent the right result for round {}, but its steps have other gradients than the replay's, so nobody is accused or confirmed",
+                "peer {} sent the right result for round {}, but its steps have other gradients than the replay's, so the audit is unclear",
                 order.contribution.member.short(),
                 order.work.round,
             );
@@ -114,9 +114,7 @@ impl Examination {
         let follows = match self.weighed.outcome {
             Outcome::Match => "it did the work it claimed",
             Outcome::TooNoisy => "rounding moves this round too far to judge it, so nobody is accused or confirmed",
-            Outcome::Unclear => {
-                "that is too far for a match and too near for an accusation, so nobody is accused or confirmed"
-            }
+            Outcome::Unclear => "that is too far for a match and too near for a mismatch, so the audit is unclear",
             Outcome::Mismatch => "it did not do the work it claimed",
         };
         format!(
